@@ -34,7 +34,6 @@ const (
 	AwaitsApprovers    Kind = "awaits_approvers"     // ceremony: it needs the key's approvers
 	AwaitsOperators    Kind = "awaits_operators"     // ceremony: it needs the operators
 	AwaitsBoth         Kind = "awaits_both"          // ceremony: it needs the operators and the approvers
-	RuleUnavailable    Kind = "rule_unavailable"     // the state does not have the key's current rule
 	NotUpgraded        Kind = "not_upgraded"         // the cluster's command version is too low
 	NewestDeleted      Kind = "newest_deleted"       // key, version: it cannot be rotated before an upgrade
 	WrongNodeForKey    Kind = "wrong_node_for_key"   // nodes: only their keys can have enough copies
@@ -49,4 +48,10 @@ const (
 	DefaultDeleted     Kind = "default_deleted"      // key, version: the newest of several is deleted
 	NameQuarantined    Kind = "name_quarantined"     // node: it has a quarantined key of that name
 	WrapsDataKeys      Kind = "wraps_data_keys"      // key: it wraps data keys of the host program
+)
+
+// Causes that the API reports as api.CauseKeyForbids.
+const (
+	RuleUnavailable Kind = "rule_unavailable" // the state does not have the key's current rule
+	CaseConflict    Kind = "case_conflict"    // the name differs only in case from a key with a rule
 )

@@ -6,9 +6,11 @@ import (
 	"maps"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/keys/keylabel"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client/retry"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/custodian"
 	"github.com/keycustodian/keycustodian/node/custodian/stale"
 )
@@ -133,9 +135,8 @@ func updatedLabels(key api.Key, settings fields) (map[string]string, error) {
 		// The request lowers the minimum to a version that has been deleted. The new minimum is below both the current
 		// one and the oldest version that is not deleted. The last term checks that the key has a deleted version
 		// before that one, and does not merely start at a number above 1.
-		return nil, invalid("min_decryption_version: must be at least min_available_version, which is %d: "+
-			"to restore a deleted version before it is destroyed, run nodectl key undelete %s@VERSION",
-			oldestAvailable(key), key.Name)
+		return nil, invalid("min_decryption_version: must be at least min_available_version, which is %d: %s",
+			oldestAvailable(key), hints.For(cause.VersionsTrimmed, key.Name))
 	}
 	return labels, nil
 }

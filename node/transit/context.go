@@ -18,7 +18,9 @@ import (
 	"encoding/hex"
 	"slices"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/custodian/commandversion"
 )
 
@@ -70,8 +72,8 @@ func (q *request) bindContexts(ctx context.Context, all items) {
 	if err != nil {
 		err = q.server.explain(ctx, err, api.VerbEncrypt, q.keyName)
 	} else if !canBind {
-		q.warn("Endpoint ignored context, so the ciphertext decrypts with any context: " +
-			"once all nodes and agents have this release, run nodectl cluster upgrade")
+		q.warn("Endpoint ignored context, so the ciphertext decrypts with any context: %s",
+			hints.For(cause.ContextIgnored))
 	}
 	withContext.each(func(it *item) error {
 		it.bound = canBind

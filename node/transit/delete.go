@@ -6,7 +6,9 @@ import (
 	"strings"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
@@ -31,10 +33,9 @@ func deleteKey(s *server, ctx context.Context, q *request) (*response, error) {
 	if err != nil {
 		return nil, s.explain(ctx, err, api.VerbManage, q.keyName)
 	}
-	return &response{warnings: []string{fmt.Sprintf("key %s can no longer be used, "+
-		"but will not be destroyed before %s: until then, you can restore it with nodectl key undelete %s. "+
-		"Its name cannot be reused",
-		q.keyName, destroyedAt(key).Format(time.RFC3339), q.keyName)}}, nil
+	return &response{warnings: []string{fmt.Sprintf(
+		"key %s can no longer be used, but will not be destroyed before %s: %s. Its name cannot be reused", q.keyName,
+		destroyedAt(key).Format(time.RFC3339), hints.For(cause.KeyJustDeleted, q.keyName))}}, nil
 }
 
 // destroyedAt returns the latest time at which a version of key is scheduled for destruction.
@@ -63,10 +64,7 @@ func trimKey(s *server, ctx context.Context, q *request) (*response, error) {
 	case oldest == 0:
 		return nil, invalid("missing min_available_version: specify the oldest version to keep")
 	case oldest < oldestAvailable(key):
-		return nil, invalid(
-			"min_available_version cannot be lowered: to restore a deleted version before it is destroyed, "+
-				"run nodectl key undelete %s@VERSION",
-			q.keyName)
+		return nil, invalid("min_available_version cannot be lowered: %s", hints.For(cause.VersionsTrimmed, q.keyName))
 	case oldest > limit:
 		return nil, invalid(
 			"min_available_version: raise min_decryption_version and min_encryption_version to %d first", oldest)
@@ -86,9 +84,8 @@ func trimKey(s *server, ctx context.Context, q *request) (*response, error) {
 		}
 	}
 	if trimmed {
-		q.warn("the versions before %d will be destroyed after the cluster's waiting period, the last at %s: "+
-			"to restore one before it is destroyed, run nodectl key undelete %s@VERSION",
-			oldest, destroyedAt(key).Format(time.RFC3339), q.keyName)
+		q.warn("the versions before %d will be destroyed after the cluster's waiting period, the last at %s: %s",
+			oldest, destroyedAt(key).Format(time.RFC3339), hints.For(cause.VersionsTrimmed, q.keyName))
 	}
 	return s.describeKey(ctx, q, key), nil
 }

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/causes"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
@@ -121,10 +122,9 @@ func (s *server) explainDenial(ctx context.Context, apiErr *api.Error, verb api.
 	if strings.HasPrefix(name, rootNamespace) { // an agent does not know its prefixes, so it cannot ignore "root"
 		namespaceAdvice = " If VAULT_NAMESPACE is root, unset it first, because it becomes part of the key's name."
 	}
-	return refuse(http.StatusForbidden, "permission denied: %s. %s needs the permission %q for %s.%s%s An operator can "+
-		"grant it with nodectl client set %s --add-verbs %s. If the client's prefixes do not cover the key, "+
-		"use --add-prefix %s",
-		apiErr.Message, subject, verb, name, otherVerbs, namespaceAdvice, clientName, verb, prefix)
+	return refuse(http.StatusForbidden, "permission denied: %s. %s needs the permission %q for %s.%s%s %s",
+		apiErr.Message, subject, verb, name, otherVerbs, namespaceAdvice,
+		hints.For(cause.PermissionMissing, clientName, verb, prefix))
 }
 
 // usageVerbs are the verbs to which a key's usage can be restricted.

@@ -9,8 +9,10 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // export handles export/{type}/{key}, optionally followed by /{version}. {type} is "public-key" or "certificate-chain".
@@ -65,8 +67,8 @@ func (s *server) exportVersion(ctx context.Context, q *request, key api.Key, v a
 		return "", err
 	}
 	if chain == "" {
-		return "", invalid("version %d of key %s has no certificate-chain: "+
-			"store one with nodectl key certificate set", v.Number, q.keyName)
+		return "", invalid("version %d of key %s has no certificate-chain: %s", v.Number, q.keyName,
+			hints.For(cause.NoCertificateStored))
 	}
 	return chain, nil
 }

@@ -16,6 +16,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
@@ -64,7 +65,7 @@ func (s *server) lookUpKey(ctx context.Context, name string) (api.Key, error) {
 	}
 	deletedErr := &api.Error{
 		Code: api.CodeNotFound, Message: "key " + name + " is deleted",
-		Hint: "to restore the key before it is destroyed, run nodectl key undelete " + name,
+		Hint: hints.For(cause.KeyDeleted, name),
 	}
 	return key, s.explain(ctx, deletedErr, api.VerbList, name)
 }
@@ -285,8 +286,8 @@ func (s *server) keyToShow(ctx context.Context, q *request) (api.Key, error) {
 	trackedCtx, wasStale := stale.WithTracking(ctx)
 	key, err := s.lookUpKey(trackedCtx, q.keyName)
 	if err == nil && wasStale() {
-		q.warn("this response may be outdated, because no quorum of nodes has confirmed it: " +
-			"run nodectl cluster status to see which nodes are down")
+		q.warn("this response may be outdated, because no quorum of nodes has confirmed it: %s",
+			hints.For(cause.ReadUnconfirmed))
 	}
 	return key, err
 }

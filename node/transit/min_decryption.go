@@ -11,7 +11,9 @@ import (
 	"context"
 	"slices"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
@@ -37,9 +39,9 @@ func (s *server) applyMinDecryption(ctx context.Context, q *request, key api.Key
 		}
 	}
 	if len(disabled) > 0 {
-		q.warn("versions %v stay disabled, because min_decryption_version re-enables only the versions that it "+
-			"disabled: if they should be usable, run nodectl key enable %s@VERSION",
-			disabled, q.keyName)
+		q.warn("versions %v stay disabled, "+
+			"because min_decryption_version re-enables only the versions that it disabled: %s",
+			disabled, hints.For(cause.VersionsDisabled, q.keyName))
 	}
 	return key, nil
 }

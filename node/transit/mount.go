@@ -19,7 +19,9 @@ import (
 	"regexp"
 	"strings"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/custodian/keyname"
 )
 
@@ -71,8 +73,7 @@ func (s *server) resolveMount(q *request) error {
 
 // remountHint explains how to list the keys of an unmounted path, and how to serve them again.
 func (m mount) remountHint(path string) string {
-	return fmt.Sprintf("No key was deleted: list the keys with nodectl key list --prefix %[1]s/, "+
-		"or mount them again with vault secrets enable -path=%[2]s -options=prefix=%[1]s transit", m.Prefix, path)
+	return hints.For(cause.Unmounted, m.Prefix, path)
 }
 
 // mountPath validates and returns the mount path, including the namespace, of a request below sys/mounts.

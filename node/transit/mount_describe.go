@@ -12,7 +12,9 @@ import (
 	"path"
 	"strings"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // maxScannedKeys limits the number of keys that are listed to discover paths that were never mounted explicitly.
@@ -117,7 +119,7 @@ func (s *server) implicitMounts(ctx context.Context, q *request, known mounts) (
 		scanned++
 		if scanned > maxScannedKeys {
 			q.warn("the list may be incomplete: only the first %d keys were searched for paths that are not "+
-				"explicitly mounted; run nodectl key list to see all keys", maxScannedKeys)
+				"explicitly mounted; %s", maxScannedKeys, hints.For(cause.MountsIncomplete))
 			break
 		}
 		if prefix := path.Dir(key.Name); prefix != "." && !served[prefix] && !isDeleted(key) {

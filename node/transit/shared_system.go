@@ -6,6 +6,9 @@ import (
 	"net/http"
 	"slices"
 	"strings"
+
+	"github.com/keycustodian/keycustodian/internal/cause"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // This file declares the endpoints below sys/ and auth/ of a node's handler, which all clients share.
@@ -26,12 +29,10 @@ var nodeAnonymousEndpoints = slices.Concat(statusEndpoints, []endpoint{
 })
 
 // These are the reasons that a node gives for refusing an unsupported operation.
-const (
-	noChildren = "child tokens: an operator must create tokens with nodectl client add; in Terraform, " +
-		"set skip_child_token"
-	noRevoking = "revoke-self: a token is valid until it expires, or until an operator runs nodectl client remove"
-	noMounts   = "a mount path is only a prefix of key names and has no settings; to block a key, " +
-		"run nodectl key disable"
+var (
+	noChildren = "child tokens: " + hints.For(cause.TransitChildToken)
+	noRevoking = "revoke-self: " + hints.For(cause.TransitRevoke)
+	noMounts   = "a mount path is only a prefix of key names and has no settings; " + hints.For(cause.TransitUnmount)
 )
 
 // nodeEndpoints lists a node's endpoints below sys/ and auth/ that require a token.
@@ -50,7 +51,7 @@ var nodeEndpoints = slices.Concat(commonEndpoints, []endpoint{
 	{opWrite, "auth/token/create-orphan", notSupported(noChildren), nil},
 	{opWrite, "auth/token/revoke-self", notSupported(noRevoking), nil},
 	{opWrite, "auth/{any}/role/{any}", notSupported(
-		"roles: clients take the place of roles; create one with nodectl client add"), nil},
+		"roles: clients take the place of roles; " + hints.For(cause.TransitRole)), nil},
 })
 
 // joinLoginMount joins the segments of MOUNT in auth/MOUNT/login, so that a mount with slashes matches one variable.
@@ -89,8 +90,8 @@ func (s *server) loginWithAppRole(r *http.Request, roleID, secretID string) (*re
 	isOtherClient := err == nil && s.identity.Client != roleID
 	if isDenied(err) || isOtherClient {
 		return nil, refuse(http.StatusForbidden, "permission denied: invalid role or secret ID: "+
-			"role_id must be a client's name, and secret_id its token. If both are correct, "+
-			"check the client's expiry with nodectl client list").withReason(reasonLogin)
+			"role_id must be a client's name, and secret_id its token. %s",
+			hints.For(cause.LoginDenied)).withReason(reasonLogin)
 	}
 	if err != nil {
 		return nil, err
@@ -131,9 +132,8 @@ func acceptMount(s *server, _ context.Context, q *request) (*response, error) {
 		return nil, err
 	}
 	if !s.identity.mayUseMount(path) {
-		return nil, refuse(http.StatusForbidden, "permission denied: the client has no access to keys under %.140q: "+
-			"an operator can grant it with nodectl client set NAME --add-prefix PREFIX",
-			path+"/")
+		return nil, refuse(http.StatusForbidden, "permission denied: the client has no access to keys under %.140q: %s",
+			path+"/", hints.For(cause.PrefixMissing))
 	}
 	settings, err := q.newMountSettings()
 	if err != nil {

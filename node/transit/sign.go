@@ -7,8 +7,10 @@ import (
 	"encoding/asn1"
 	"math/big"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/custodian"
 	"github.com/keycustodian/keycustodian/node/custodian/unusable"
 )
@@ -60,8 +62,8 @@ func (s *server) fetchVersion(ctx context.Context, key api.Key, number uint32) (
 	} else if err := unusable.ConfirmWithQuorum(ctx, s.fetchKey, ref); err != nil {
 		return version, lookupError(err)
 	}
-	err := invalid("key %s: version %d does not exist or is not enabled: "+
-		"run nodectl key show %[1]s to list its versions", key.Name, resolvedNumber)
+	err := invalid("key %s: version %d does not exist or is not enabled: %s", key.Name, resolvedNumber,
+		hints.For(cause.UnknownVersion, key.Name))
 	return version, explainIfTooOld(err, key, number)
 }
 

@@ -8,6 +8,9 @@ import (
 	"strings"
 	"sync"
 	"time"
+
+	"github.com/keycustodian/keycustodian/internal/cause"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // This file declares the endpoints below sys/ and auth/ of an agent, the process that serves Vault's API on a client's
@@ -102,7 +105,7 @@ var agentEndpoints = slices.Concat(statusEndpoints, commonEndpoints, []endpoint{
 	{opWrite, "sys/wrapping/{any}", notSupported("wrapping: " + noWrapping), nil},
 	{opWrite, "sys/remount", notSupported(
 		"remount: the mount path is part of each key's name, and keys cannot be renamed"), nil},
-	{opWrite, "sys/seal", notSupported("seal: stop the agent, or use nodectl key disable"), nil},
+	{opWrite, "sys/seal", notSupported("seal: " + hints.For(cause.TransitSeal)), nil},
 })
 
 // joinMountPath joins the segments of MOUNT in sys/mounts/MOUNT, sys/mounts/MOUNT/tune and

@@ -1,6 +1,10 @@
 package transit
 
-import "github.com/keycustodian/keycustodian/internal/keys/keytype"
+import (
+	"github.com/keycustodian/keycustodian/internal/cause"
+	"github.com/keycustodian/keycustodian/internal/keys/keytype"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
+)
 
 // This file declares the endpoints of Vault's Transit engine. Each has a method, a path pattern, a handler and a table
 // of request fields. A pattern is relative to the mount: the leading part of the path, which prefixes the key's name.
@@ -19,7 +23,7 @@ import "github.com/keycustodian/keycustodian/internal/keys/keytype"
 //   - a.with(b) merges two tables. If both have a field, the entry in b is used.
 
 // These are the reasons given for refusing unsupported operations and fields.
-const (
+var (
 	notDerived = "the devices do not derive keys; omit the field, because an AES key binds each ciphertext to its " +
 		"context anyway. For signatures, use a separate key for each context"
 	noOwnNonce    = "the devices always generate the nonce themselves; omit the field"
@@ -27,12 +31,12 @@ const (
 	notExportable = noExport + "; omit the field, because every key has an encrypted backup already"
 	onlyDevices   = "all keys are stored in the cluster's own devices"
 	onlyOAEP      = "only oaep is supported for RSA encryption"
-	noCMAC        = "this API cannot compute a CMAC; use hmac, or run nodectl key mac"
+	noCMAC        = "this API cannot compute a CMAC; " + hints.For(cause.TransitCMAC)
 	noPQC         = "there are no hybrid keys; to select an ML-DSA parameter set, use the type mldsa-44, " +
 		"mldsa-65 or mldsa-87"
-	noImport     = "an operator must import keys, including those exported from Vault, with nodectl key import"
+	noImport     = hints.For(cause.TransitImport)
 	noSoftDelete = "restoring would enable a key that an operator may have disabled; " +
-		"use nodectl key disable and nodectl key enable"
+		hints.For(cause.TransitSoftDelete)
 )
 
 // transitEndpoints lists the endpoints below a mount.
@@ -88,13 +92,14 @@ var unsupportedEndpoints = []endpoint{
 	{opWrite, "cmac/{key}/{bytes}", notSupported("cmac: " + noCMAC), nil},
 	{opRead, "backup/{key}", notSupported("backup: " + noExport + "; every key has an encrypted backup already"), nil},
 	{opRead, "byok-export/{any}/{key}", notSupported(
-		"byok-export: keys can only be exported wrapped under the cluster's DKEK; use nodectl key export"), nil},
+		"byok-export: keys can only be exported wrapped under the cluster's DKEK; " +
+			hints.For(cause.TransitExport)), nil},
 	{opRead, "byok-export/{any}/{key}/{version}", notSupported(
-		"byok-export: keys can only be exported wrapped under the cluster's DKEK; use nodectl key export"), nil},
+		"byok-export: keys can only be exported wrapped under the cluster's DKEK; " +
+			hints.For(cause.TransitExport)), nil},
 	{opRead, "wrapping_key", notSupported("wrapping_key: " + noImport), nil},
 	{opWrite, "derive-key/{key}", notSupported(
-		"derive-key: the devices cannot store a shared secret as a key; to get the secret, " +
-			"run nodectl key derive"), nil},
+		"derive-key: the devices cannot store a shared secret as a key; " + hints.For(cause.TransitDerive)), nil},
 	{opDelete, "keys/{key}/soft-delete", notSupported("soft-delete: " + noSoftDelete), nil},
 	{opWrite, "keys/{key}/soft-delete-restore", notSupported("soft-delete-restore: " + noSoftDelete), nil},
 }

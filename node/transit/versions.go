@@ -5,7 +5,9 @@ import (
 	"net/http"
 	"strconv"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // Vault restricts the usable versions of a key with minimum version numbers, whereas the cluster has a state for each
@@ -83,8 +85,8 @@ func (q *request) checkMinEncryption(version uint32) error {
 	key, err := q.keyFor(version)
 	if isDenied(err) {
 		q.warn("key_version was not checked against min_encryption_version, "+
-			"because the client does not have the %q permission; "+
-			"an operator can grant it with nodectl client set NAME --add-verbs %[1]s", api.VerbList)
+			"because the client does not have the %q permission; %s",
+			api.VerbList, hints.For(cause.VerbMissing, api.VerbList))
 		return nil
 	}
 	if err != nil {

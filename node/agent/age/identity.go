@@ -24,7 +24,9 @@ import (
 	"filippo.io/age/tag"
 
 	"github.com/keycustodian/keycustodian/internal/approvalwait"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/custodian"
 	"github.com/keycustodian/keycustodian/node/custodian/keyname"
 )
@@ -133,9 +135,8 @@ func (i *Identity) Recipient(ctx context.Context) (*tag.Recipient, error) {
 	const newestVersion = 0
 	version, usable := custodian.Version(key, newestVersion)
 	if !usable {
-		return nil, fmt.Errorf("age: cannot encrypt to the key's newest version: %s is %s; "+
-			"create a new version with nodectl key rotate",
-			custodian.Ref(key.Name, key.Newest), version.State)
+		return nil, fmt.Errorf("age: cannot encrypt to the key's newest version: %s is %s; %s",
+			custodian.Ref(key.Name, key.Newest), version.State, hints.For(cause.NewestUnusable))
 	}
 	recipient, _, err := recipientOf(version)
 	return recipient, err
@@ -148,9 +149,8 @@ func (i *Identity) lookupKey(ctx context.Context, custodian custodian.Custodian)
 		return key, err
 	}
 	if key.Type != "ecdsa-p256" || !slices.Contains(key.Usage, api.VerbDerive) {
-		return key, fmt.Errorf(
-			"age: key %s has the wrong type or usage for age: "+
-				"create a key with nodectl key create NAME --type ecdsa-p256 --usage derive", i.Key)
+		return key, fmt.Errorf("age: key %s has the wrong type or usage for age: %s", i.Key,
+			hints.For(cause.NotAnAgeKey))
 	}
 	return key, nil
 }

@@ -13,6 +13,7 @@ import (
 
 	"google.golang.org/protobuf/encoding/protowire"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
@@ -92,7 +93,7 @@ func toStatus(err error) *statusError {
 		return &statusError{c, text}
 	case errors.Is(err, context.DeadlineExceeded):
 		return &statusError{deadlineExceeded, "the keycustodian cluster did not respond in time: " +
-			"check it with nodectl cluster status"}
+			hints.For(cause.ClusterSilent)}
 	case errors.Is(err, context.Canceled):
 		return &statusError{canceled, "the request was cancelled"}
 	}

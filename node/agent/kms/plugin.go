@@ -6,7 +6,9 @@ import (
 	"sync"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
@@ -65,8 +67,7 @@ func (p *plugin) refreshVersion(ctx context.Context) (advanceErr, err error) {
 	active := p.activeVersion()
 	if err != nil && !active.isZero() && toStatus(err).code == notFound {
 		// The key once existed, so the cluster may have been restored from a backup that predates it.
-		return nil, statusErrorf(notFound, "%s; %s", toStatus(err).text,
-			restoreHint("create the key again, rotate it beyond version %d", active.Number))
+		return nil, statusErrorf(notFound, "%s; %s", toStatus(err).text, hints.For(cause.KMSKeyLost, active.Number))
 	}
 	if err != nil {
 		return nil, err
@@ -86,9 +87,8 @@ func (p *plugin) refreshVersion(ctx context.Context) (advanceErr, err error) {
 		return nil, err
 	}
 	if active.isZero() {
-		return nil, statusErrorf(failedPrecondition,
-			"key %s has no usable version: run nodectl key enable if a version is disabled; "+
-				"otherwise create one with nodectl key rotate", p.config.Key)
+		return nil, statusErrorf(failedPrecondition, "key %s has no usable version: %s", p.config.Key,
+			hints.For(cause.KMSNoVersion))
 	}
 	if advanceErr != nil {
 		return advanceErr, nil
@@ -154,9 +154,8 @@ func (p *plugin) verifyDecryption(ctx context.Context, ref string, ciphertext, p
 	}
 	if !bytes.Equal(decrypted, plaintext) {
 		return statusErrorf(internal,
-			"self-test failed: key %s did not decrypt a test value to the original plaintext: "+
-				"check the nodes' devices with nodectl device info --node NODE",
-			ref)
+			"self-test failed: key %s did not decrypt a test value to the original plaintext: %s", ref,
+			hints.For(cause.KMSSelfTestFailed))
 	}
 	return nil
 }

@@ -10,7 +10,9 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/internal/approvalwait"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
@@ -100,9 +102,8 @@ func (p *plugin) runSelfTest(ctx context.Context, v version) error {
 		test.pending = pendingTest{}
 		test.needsRetest.Store(false)
 	case waitedForApprovals.Load() || errors.Is(err, &api.Error{Code: api.CodeUnapproved}):
-		return statusErrorf(unavailable,
-			"%s; the key has an approval rule: run nodectl key request to get Kubernetes' key operations approved",
-			api.Plain(err.Error()))
+		return statusErrorf(unavailable, "%s; the key has an approval rule: %s", api.Plain(err.Error()),
+			hints.For(cause.KMSUnapproved))
 	case slices.Contains([]code{unavailable, deadlineExceeded, internal, invalidArgument}, toStatus(err).code):
 		// These failures may have counted against the usage limit. An operation that was denied does not count.
 		test.pending.recordFailure(err)

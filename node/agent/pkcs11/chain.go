@@ -15,8 +15,10 @@ import (
 	"errors"
 	"slices"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/pki/certs"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
@@ -89,8 +91,8 @@ func (a *application) setChain(ctx context.Context, ref string, chain certs.Chai
 func (a *application) storeCertificate(x *exchange, attributes template) (uint64, error) {
 	switch {
 	case objectClass(attributes.numberOr(ckaClass, 0)) != ckoCertificate:
-		return 0, refuse(ckrFunctionNotSupported,
-			"C_CreateObject supports only certificates: import keys with nodectl key import")
+		return 0, refuse(ckrFunctionNotSupported, "C_CreateObject supports only certificates: %s",
+			hints.For(cause.CannotImport))
 	case !attributes.boolOr(ckaToken, false) || attributes.boolOr(ckaTrusted, false):
 		return 0, refuse(ckrTemplateInconsistent,
 			"the token stores only its keys' certificate chains: CKA_TOKEN must be true and CKA_TRUSTED must be false")
@@ -176,10 +178,8 @@ func (a *application) addToChains(x *exchange, added *x509.Certificate, attribut
 func (a *application) renewIssuer(x *exchange, ref string, chain certs.Chain, c *x509.Certificate) (bool, error) {
 	renewed, err := chain.ReplaceIssuer(c)
 	if err != nil {
-		return false, refuse(ckrAttributeValueInvalid,
-			"the certificate of %s does not renew the chain of %s: %v; to replace the chain, "+
-				"run nodectl key certificate set",
-			certs.Describe(c), ref, err)
+		return false, refuse(ckrAttributeValueInvalid, "the certificate of %s does not renew the chain of %s: %v; %s",
+			certs.Describe(c), ref, err, hints.For(cause.ChainNotRenewed))
 	}
 	if renewed == nil { // there is nothing to replace
 		return chain.Contains(c), nil
@@ -197,9 +197,8 @@ func (t *token) handleOf(ctx context.Context, c *x509.Certificate) (uint64, erro
 		return 0, err
 	}
 	if len(found) == 0 {
-		return 0, refuse(ckrDeviceError,
-			"the certificate of %s was stored, but the token does not list it: "+
-				"check it with nodectl key certificate show", certs.QuotedSubject(c))
+		return 0, refuse(ckrDeviceError, "the certificate of %s was stored, but the token does not list it: %s",
+			certs.QuotedSubject(c), hints.For(cause.ChainNotListed))
 	}
 	return found[0], nil
 }

@@ -17,7 +17,9 @@ import (
 	"maps"
 	"strings"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
@@ -48,8 +50,8 @@ func (a *application) deleteKey(x *exchange, o *object) error {
 		return nil
 	}
 	if a.config.KeepKeys {
-		return refuse(ckrActionProhibited,
-			"this token is configured not to delete keys: delete %s with nodectl key delete", o.ref)
+		return refuse(ckrActionProhibited, "this token is configured not to delete keys: %s",
+			hints.For(cause.KeysKept, o.ref))
 	}
 	return a.changeKey(x, o, func(m manager) (api.Key, error) { return m.DeleteKey(x, o.ref) })
 }
@@ -134,8 +136,8 @@ func (a *application) checkNoCertificate(x *exchange, key *object) error {
 	for _, o := range list.objects {
 		if otherID, _ := o.value(ckaID); o.certificate != nil && bytes.Equal(otherID, id) {
 			return refuse(ckrAttributeReadOnly,
-				"%s has a certificate, so its ID can be changed only together with its label: "+
-					"to change a Java alias, set the label %s with nodectl key labels", key.ref, storedCKALabel)
+				"%s has a certificate, so its ID can be changed only together with its label: %s", key.ref,
+				hints.For(cause.AliasReadOnly, storedCKALabel))
 		}
 	}
 	return nil

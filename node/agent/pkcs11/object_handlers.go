@@ -1,5 +1,10 @@
 package pkcs11
 
+import (
+	"github.com/keycustodian/keycustodian/internal/cause"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
+)
+
 // This file contains the handlers of the PKCS #11 functions that find, read, create, change and destroy objects.
 //
 // A handler is a method of application, the state of one connection. It decodes its arguments from x.in, and calls
@@ -177,8 +182,8 @@ func (a *application) setAttributes(x *exchange) error {
 }
 
 func (a *application) generateKey(*exchange) error {
-	return refuse(ckrFunctionNotSupported,
-		"secret keys cannot be generated through PKCS #11: create AES keys with nodectl key create")
+	return refuse(ckrFunctionNotSupported, "secret keys cannot be generated through PKCS #11: %s",
+		hints.For(cause.CannotCreateAES))
 }
 
 // generateKeyPair handles C_GenerateKeyPair by creating a key in the cluster.
@@ -219,8 +224,8 @@ func (a *application) generateKeyPair(x *exchange) error {
 	}
 	publicHandle, privateHandle := a.token.registerKey(key)
 	if publicHandle == 0 || privateHandle == 0 {
-		return refuse(ckrDeviceError, "key %s was created in the cluster, but this token cannot use it: "+
-			"check its type and state with nodectl key show", key.Name)
+		return refuse(ckrDeviceError, "key %s was created in the cluster, but this token cannot use it: %s", key.Name,
+			hints.For(cause.KeyNotListed))
 	}
 	x.out.uint64(publicHandle)
 	x.out.uint64(privateHandle)
@@ -307,9 +312,8 @@ func (a *application) keyFor(handle uint64, m mechanism, permission attributeTyp
 			"check that the application has selected the right key", uint32(m.kind), o.ref)
 	}
 	if !o.boolOr(permission, false) || (o.class() == ckoPublicKey && permission != ckaVerify) {
-		return nil, refuse(ckrKeyFunctionNotPermitted,
-			"key %s does not allow this operation: check its usage with nodectl key show; "+
-				"if the usage allows it, the application must select the other half of the key pair", o.ref)
+		return nil, refuse(ckrKeyFunctionNotPermitted, "key %s does not allow this operation: %s", o.ref,
+			hints.For(cause.WrongUsage))
 	}
 	return o, nil
 }

@@ -6,7 +6,12 @@ package pkcs11
 // token therefore records which certificate a program has read under each label, and compares that
 // certificate with the key before signing.
 
-import "bytes"
+import (
+	"bytes"
+
+	"github.com/keycustodian/keycustodian/internal/cause"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
+)
 
 // pairLabel combines a key's name with the CKA_LABEL of one of its objects.
 type pairLabel struct{ keyName, label string }
@@ -50,8 +55,7 @@ func (a *application) checkPair(handle uint64, key *object) error {
 		a.pairCheckExempt[handle] = true // a server keeps using this pair, even after it has read a newer certificate
 		return nil
 	}
-	return refuse(ckrKeyFunctionNotPermitted, "the label %q selected the certificate of %s and the private key of "+
-		"%s, which do not match: select %[2]s by its ID. "+
-		"Alternatively, store a certificate for %[3]s with nodectl key certificate set; if it already has one, "+
-		"remove the certificate of %[2]s", pairLabelOf(key).label, read.labels.ref, key.ref)
+	return refuse(ckrKeyFunctionNotPermitted,
+		"the label %q selected the certificate of %s and the private key of %s, which do not match: %s",
+		pairLabelOf(key).label, read.labels.ref, key.ref, hints.For(cause.PairMismatch, read.labels.ref, key.ref))
 }

@@ -13,7 +13,9 @@ import (
 	"slices"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/pki/certs"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
@@ -55,8 +57,8 @@ func withRollback(change func(*application, *exchange) error) func(*application,
 		}
 		for _, r := range slices.Backward(removed) {
 			if err := a.restoreChain(x, r); err != nil {
-				a.config.report("certificates", r.ref, fmt.Errorf("pkcs11: cannot restore the removed chain: %w; "+
-					"the key version may have no certificate until you run nodectl key certificate set", err))
+				a.config.report("certificates", r.ref, fmt.Errorf("pkcs11: cannot restore the removed chain: %w; %s",
+					err, hints.For(cause.ChainLost)))
 			}
 		}
 		a.mu.Lock()
@@ -82,8 +84,9 @@ func (a *application) restoreChain(ctx context.Context, r *removedChain) error {
 		return err
 	}
 	if version.DeleteAt != nil { // the rollback does not cancel a scheduled deletion, so log a warning
-		a.config.report("certificates", r.ref, fmt.Errorf("pkcs11: an application scheduled this key version for "+
-			"deletion, and a later change failed: to keep the version, run nodectl key undelete %s", r.ref))
+		a.config.report("certificates", r.ref, fmt.Errorf(
+			"pkcs11: an application scheduled this key version for deletion, and a later change failed: %s",
+			hints.For(cause.DeletionKept, r.ref)))
 	}
 	return a.setChain(ctx, r.ref, r.chain)
 }

@@ -10,8 +10,10 @@ import (
 	"maps"
 	"strings"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
@@ -62,7 +64,7 @@ func (s *Server) lookupManagedKey(ctx context.Context, c *call) (manager, api.Ke
 		err = &api.Error{Code: api.CodeUnsupported,
 			Message: fmt.Sprintf("key %s has type %s, but the PKCS #11 relay can change only RSA, EC and AES keys",
 				key.Name, key.Type),
-			Hint: "use nodectl key to change this key"}
+			Hint: hints.For(cause.CannotChange)}
 	}
 	return m, key, err
 }
@@ -92,7 +94,7 @@ func (s *Server) delete(ctx context.Context, c *call) error {
 	if s.DenyDelete {
 		return &api.Error{Code: api.CodeNotAllowed,
 			Message: "cannot delete keys through PKCS #11, because the agent runs with --pkcs11-keep-keys",
-			Hint:    "use nodectl key delete"}
+			Hint:    hints.For(cause.CannotDelete)}
 	}
 	m, _, err := s.lookupManagedKey(ctx, c)
 	if err != nil {

@@ -5,8 +5,10 @@ import (
 	"fmt"
 	"strings"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
@@ -160,7 +162,7 @@ func (s *Server) create(ctx context.Context, c *call) error {
 	if !isPKCS11KeySpec(c.Create) {
 		return &api.Error{Code: api.CodeUnsupported,
 			Message: "the PKCS #11 relay cannot create a key of this type or with these options",
-			Hint:    "use nodectl key create"}
+			Hint:    hints.For(cause.CannotCreate)}
 	}
 	return c.sendKey(s.Custodian.CreateKey(ctx, *c.Create))
 }

@@ -18,7 +18,9 @@ import (
 	"io"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 const (
@@ -151,5 +153,5 @@ func parseRequest(body []byte) (request, error) {
 
 func unsupported(format string, args ...any) *api.Error {
 	return &api.Error{Code: api.CodeUnsupported, Message: "the agent does not support " + fmt.Sprintf(format, args...),
-		Hint: "if nodectl was upgraded, restart the agent"}
+		Hint: hints.For(cause.AgentOutdated)}
 }

@@ -32,6 +32,8 @@ import (
 	"golang.org/x/crypto/ssh"
 	sshagent "golang.org/x/crypto/ssh/agent"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
@@ -165,8 +167,7 @@ func (k *keyring) Extension(string, []byte) ([]byte, error) {
 	return nil, sshagent.ErrExtensionUnsupported
 }
 
-var errReadOnly = errors.New(
-	"agent/ssh: the agent cannot change keys: manage keys with nodectl key, and permissions with nodectl client")
+var errReadOnly = errors.New("agent/ssh: the agent cannot change keys: " + hints.For(cause.AgentReadOnly))
 
 func (k *keyring) Add(sshagent.AddedKey) error { return errReadOnly }
 func (k *keyring) Remove(ssh.PublicKey) error  { return errReadOnly }

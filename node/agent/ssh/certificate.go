@@ -4,11 +4,14 @@ import (
 	"bytes"
 	"encoding/binary"
 	"errors"
+
+	"github.com/keycustodian/keycustodian/internal/cause"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 var (
 	errNotAnAuthority = errors.New("a key that is offered for logins does not sign certificates: " +
-		"start a separate agent with nodectl agent --ssh-authority KEY, or set Config.Authority")
+		hints.For(cause.NotAnAuthority))
 	errNotACertificate = errors.New("the key of a certificate authority signs only SSH certificates: " +
 		"use an agent without --ssh-authority or Config.Authority")
 )

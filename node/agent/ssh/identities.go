@@ -16,9 +16,11 @@ import (
 	"golang.org/x/crypto/ssh"
 
 	"github.com/keycustodian/keycustodian/internal/approvalwait"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/pki/tobesigned"
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
@@ -168,9 +170,9 @@ func (k *keyring) find(key ssh.PublicKey) (identity, error) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if id, ok = k.byPublicKey[string(blob)]; !ok {
-		return identity{}, fmt.Errorf("agent/ssh: no usable key in %s matches the public key %s: "+
-			"check with nodectl key list that the key exists and is enabled",
-			cmp.Or(k.config.Authority, k.config.Prefix+"*"), ssh.FingerprintSHA256(underlyingKey(key)))
+		return identity{}, fmt.Errorf("agent/ssh: no usable key in %s matches the public key %s: %s",
+			cmp.Or(k.config.Authority, k.config.Prefix+"*"), ssh.FingerprintSHA256(underlyingKey(key)),
+			hints.For(cause.UnknownSSHKey))
 	}
 	return id, nil
 }

@@ -7,7 +7,9 @@ import (
 	"sync"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // The ssh program lists the agent's keys before every login, even one that uses a key file, so a slow cluster delays
@@ -41,7 +43,7 @@ type listRequest struct {
 	err      error
 }
 
-var errListTimeout = errors.New("agent/ssh: the cluster did not respond in time: check it with nodectl cluster status")
+var errListTimeout = errors.New("agent/ssh: the cluster did not respond in time: " + hints.For(cause.ClusterSilent))
 
 // isOutage reports whether err means that the cluster is temporarily unavailable, as opposed to refusing the request.
 func isOutage(err error) bool {

@@ -16,23 +16,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Wrap returns an error that has the text and the chain of err, and for which [FromError] returns cause.
-func Wrap(cause api.Cause, err error) error { return &causeError{err, cause} }
-
-type causeError struct {
-	error
-	cause api.Cause
-}
-
-func (e *causeError) Unwrap() error { return e.error }
-
-// FromError returns the cause of the [api.Error] in err's chain, or else the cause that [Wrap] has added, or "".
+// FromError returns the cause of the [api.Error] in err's chain, or "".
 func FromError(err error) api.Cause {
 	if e, ok := errors.AsType[*api.Error](err); ok {
 		return e.Cause
-	}
-	if e, ok := errors.AsType[*causeError](err); ok {
-		return e.cause
 	}
 	return ""
 }

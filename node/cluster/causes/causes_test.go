@@ -1,9 +1,7 @@
 package causes
 
 import (
-	"errors"
 	"fmt"
-	"io"
 	"testing"
 
 	"github.com/keycustodian/keycustodian/internal/text/phrase"
@@ -19,13 +17,6 @@ func TestClientsReadOnlyTheCause(t *testing.T) {
 		if got := FromError(fmt.Errorf("wrapped: %w", e)); got != e.Cause {
 			t.Errorf("%q: got %q, want %q", e, got, e.Cause)
 		}
-	}
-}
-
-func TestWrapAddsOnlyACause(t *testing.T) {
-	err := Wrap(api.CauseKeyForbids, io.EOF)
-	if FromError(err) != api.CauseKeyForbids || !errors.Is(err, io.EOF) || err.Error() != io.EOF.Error() {
-		t.Errorf("got %v with the cause %q", err, FromError(err))
 	}
 }
 

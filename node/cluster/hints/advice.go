@@ -33,6 +33,7 @@ var advice = join(
 	requestAdvice,
 	statusAdvice,
 	keyAdvice,
+	agentAdvice,
 	protectionAdvice,
 	clientAdvice,
 )

@@ -43,7 +43,6 @@ var keyAdvice = table{
 	cause.AwaitsOperators:    "have the operators run nodectl approve %v; then send the same request again",
 	cause.AwaitsBoth: "have the operators and the key's approvers run nodectl approve %v; " +
 		"then send the same request again",
-	cause.RuleUnavailable:    "see nodectl cluster status",
 	cause.NotUpgraded:        "run nodectl cluster upgrade",
 	cause.NewestDeleted:      "run nodectl cluster upgrade, or first cancel the deletion with nodectl key undelete %s@%d",
 	cause.WrongNodeForKey:    "create the key on %s with nodectl --addr",
@@ -64,4 +63,7 @@ var keyAdvice = table{
 		"see nodectl device quarantine --node %s",
 	cause.WrapsDataKeys: "to replace a version, first run nodectl key rotate %s; to stop its use, " +
 		"run nodectl key disable %[1]s",
+
+	cause.RuleUnavailable: "see nodectl cluster status",
+	cause.CaseConflict:    "the key cannot be used until that approval rule is removed",
 }

@@ -14,8 +14,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/cluster/causes"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
@@ -231,9 +230,8 @@ func (r *PinnedRules) RuleFor(view *fsm.View, key *fsm.Key, version *fsm.Version
 func (r *PinnedRules) checkCaseConflictLocked(name string) error {
 	for _, other := range r.namesByLowerCase[strings.ToLower(name)] {
 		if other != name && r.byName[other].latest().RequiresApproval() {
-			err := &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("key %s differs only in case from %s, "+
-				"which requires approval: the key cannot be used until that approval rule is removed", name, other)}
-			return causes.Wrap(api.CauseKeyForbids, err)
+			return cause.CaseConflict.Wrap(&fsm.Error{Code: fsm.NotAllowed,
+				Message: fmt.Sprintf("key %s differs only in case from %s, which requires approval", name, other)})
 		}
 	}
 	return nil

@@ -116,7 +116,7 @@ func (s *Server) ToAPIError(err error) *api.Error {
 	apiErr.Message = api.Plain(apiErr.Message)
 
 	// The cause lets programs distinguish between errors that have the same code.
-	switch {
+	switch kind := cause.Of(err); {
 	case errors.Is(err, local.ErrRebuilding) || errors.Is(err, local.ErrDKEKNotImported):
 		apiErr.Cause = api.CauseRebuilding
 	case errors.Is(err, local.ErrFenced):
@@ -130,8 +130,10 @@ func (s *Server) ToAPIError(err error) *api.Error {
 		// cluster has no DKEK.
 	case errors.Is(err, local.ErrNoDKEK) && !errors.As(err, new(local.DKEKBeingCreatedError)):
 		apiErr.Cause = api.CauseDKEKNotCreated
-	case apiErr.Cause == "":
-		apiErr.Cause = causes.FromError(err)
+	case errors.Is(err, local.ErrStarting) || kind == cause.CatchingUp:
+		apiErr.Cause = api.CauseStarting
+	case kind == cause.RuleUnavailable || kind == cause.CaseConflict:
+		apiErr.Cause = api.CauseKeyForbids
 	}
 	return apiErr
 }

@@ -5,8 +5,6 @@ import (
 	"fmt"
 
 	"github.com/keycustodian/keycustodian/internal/text/words"
-	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/cluster/causes"
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
@@ -62,7 +60,7 @@ var ErrBackupTooOld = errors.New(
 		"restore a later backup (if the host program omits the keycustodian section from snapshots, fix that first)")
 
 // ErrStarting indicates that the node is sealed because it is still starting. It wraps [ErrSealed].
-var ErrStarting = causes.Wrap(api.CauseStarting, fmt.Errorf("%w: it is starting", ErrSealed))
+var ErrStarting = fmt.Errorf("%w: it is starting", ErrSealed)
 
 // ErrUnchanged indicates that no ceremony was opened, because the requested setting is already active.
 var ErrUnchanged = errors.New("node: the requested setting is already in effect, so no ceremony was opened")

@@ -6,8 +6,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/cluster/causes"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/internal/hostlog"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 	"github.com/keycustodian/keycustodian/node/internal/state"
@@ -105,8 +104,8 @@ func (n *Node) NotJoinedError() error {
 		return err
 	}
 	if n.clusterAtStart.Load() != nil {
-		return causes.Wrap(api.CauseStarting,
-			fmt.Errorf("%w: the node is still starting, and has not connected to its cluster", replog.ErrNoLeader))
+		return cause.CatchingUp.New(
+			"%w: the node is still starting, and has not connected to its cluster", replog.ErrNoLeader)
 	}
 	err := ErrNoCluster
 	if cluster, ok := n.HostCluster(); ok {

@@ -8,8 +8,8 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/cluster/causes"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/internal/httpapi"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -25,7 +25,7 @@ func TestRefusalsHaveCauses(t *testing.T) {
 			api.KeyCreateRequest{Name: "a", Type: string(hsm.ECDSAP256), Usage: []api.Verb{api.VerbSign}}, nil)
 		usageErr := c.Leader().View().May(c.Leader().Fingerprint(), fsm.Derive, "a")
 		otherErr := &fsm.Error{Code: fsm.NotAllowed, Message: "key operations are refused"}
-		markedErr := causes.Wrap(api.CauseKeyForbids, otherErr)
+		markedErr := cause.CaseConflict.Wrap(otherErr)
 		peerErr := &local.PeerError{Code: "no-dkek", Message: local.ErrNoDKEK.Error(), Sentinel: local.ErrNoDKEK}
 		for err, want := range map[error]api.Cause{
 			local.ErrNoDKEK:               api.CauseDKEKNotCreated,
