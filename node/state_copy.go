@@ -133,27 +133,22 @@ func (n *Node) writeStateCopyLocked(view *fsm.View) error {
 	return nil
 }
 
-// persistUsedVersion passes on the result and error of a key operation. If the host program has encrypted, derived
-// or computed a MAC, it first ensures that the copy of the state contains the key version. The program may need that
-// version to read its log, so it is not enough that the version is in the log.
-func (n *Node) persistUsedVersion(caller Caller, use KeyUse, result keys.OperationResult, err error) (KeyUsed, error) {
-	neededLater := use.Verb&(fsm.Encrypt|fsm.Derive|fsm.MAC) != 0
-	calledByHost := n.config.Replica != nil && caller.Kind == CallerSelf
-	if err != nil || !neededLater || !calledByHost {
-		return KeyUsed(result), err
+// PersistUsedVersion ensures that the copy of the state contains a key version with which the host program has
+// encrypted, derived or computed a MAC. The program may need that version to read its log, so it is not enough that the
+// version is in the log. ref is NAME or NAME@VERSION.
+func (n apiBackend) PersistUsedVersion(ref string, version uint64) error {
+	if n.config.Replica == nil {
+		return nil
 	}
 	if saved := n.stateCopy.written.Load(); saved != nil {
-		name, _, _ := strings.Cut(use.Key, "@") // NAME or NAME@VERSION
+		name, _, _ := strings.Cut(ref, "@")
 		if key, ok := saved.Key(name); ok {
-			if _, ok = saved.Version(key.ID, result.Version); ok {
-				return KeyUsed(result), nil
+			if _, ok = saved.Version(key.ID, version); ok {
+				return nil
 			}
 		}
 	}
-	if err := n.saveStateCopy(); err != nil {
-		return KeyUsed{}, err
-	}
-	return KeyUsed(result), nil
+	return n.saveStateCopy()
 }
 
 // archiveStateCopy preserves the copy from the given incarnation under another name, because it may contain changes
@@ -234,4 +229,15 @@ func (n *Node) startFormerBlobPurge(m *local.Membership) {
 		}
 		needsPurge = false
 	})
+}
+
+// persistUsedVersion passes on the result and error of a key operation, after calling PersistUsedVersion if needed.
+func (n *Node) persistUsedVersion(caller Caller, use KeyUse, result keys.OperationResult, err error) (KeyUsed, error) {
+	neededLater := use.Verb&(fsm.Encrypt|fsm.Derive|fsm.MAC) != 0
+	if err == nil && neededLater && caller.Kind == CallerSelf {
+		if err := (apiBackend{n}).PersistUsedVersion(use.Key, result.Version); err != nil {
+			return KeyUsed{}, err
+		}
+	}
+	return KeyUsed(result), err
 }

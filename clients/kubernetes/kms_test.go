@@ -199,7 +199,7 @@ func TestProcedures(t *testing.T) {
 	saved := a.write()
 
 	must(custodian.RotateKey(ctx, key.Name))
-	must(custodian.(custodian.Manager).DisableKey(ctx, "k8s/etcd@2"))
+	must(custodian.DisableKey(ctx, "k8s/etcd@2"))
 	a.read(saved, false) // the cache hides the mistake
 	a.stop()
 	a = start(t, folder)
@@ -209,6 +209,6 @@ func TestProcedures(t *testing.T) {
 			t.Errorf("after a restart: %v, want %q", err, want)
 		}
 	}
-	must(custodian.(custodian.Manager).EnableKey(ctx, "k8s/etcd@2"))
+	must(custodian.EnableKey(ctx, "k8s/etcd@2"))
 	a.read(saved, true)
 }

@@ -47,11 +47,11 @@ func WithApproval(ctx context.Context, approval Approval) context.Context {
 
 // ApprovalFor returns the Approval for requests that use ctx: the one set by [WithApproval], or else Config.Approval.
 func (c *Client) ApprovalFor(ctx context.Context) Approval {
-	return *cmp.Or(contextApproval(ctx), &c.approval)
+	return *cmp.Or(ApprovalOf(ctx), &c.approval)
 }
 
-// contextApproval returns the Approval that WithApproval has stored in ctx, or nil.
-func contextApproval(ctx context.Context) *Approval {
+// ApprovalOf returns the Approval that [WithApproval] has stored in ctx, or nil.
+func ApprovalOf(ctx context.Context) *Approval {
 	approval, _ := ctx.Value(approvalKey{}).(*Approval)
 	return approval
 }

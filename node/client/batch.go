@@ -86,7 +86,10 @@ type batch struct {
 
 // sign signs one input, either in a separate request or as part of a batch.
 func (b *batcher) sign(ctx context.Context, input []byte) ([]byte, error) {
-	if contextApproval(ctx) != nil { // a batch could not carry the settings that this caller passed to WithApproval
+	if ApprovalOf(ctx) != nil { // a batch could not carry the settings that this caller passed to WithApproval
+		return b.signAlone(ctx, input)
+	}
+	if b.client.inProcess != nil { // there is no round trip to save
 		return b.signAlone(ctx, input)
 	}
 	joined, i, inFlight := b.join(input)

@@ -76,6 +76,12 @@ func WithRequestID(ctx context.Context, id [16]byte) context.Context {
 	return context.WithValue(ctx, requestIDKey{}, id)
 }
 
+// RequestIDOf returns the ID that [WithRequestID] has stored in ctx, or zeros.
+func RequestIDOf(ctx context.Context) [16]byte {
+	id, _ := ctx.Value(requestIDKey{}).([16]byte)
+	return id
+}
+
 // Do sends a request to the named route of package api. request is a value of the route's query or body
 // type, and may be nil if the route has no body. response is one of:
 //
@@ -141,7 +147,7 @@ func (c *Client) doUntraced(ctx context.Context, name string, request, response 
 	if err != nil {
 		return Answer{}, err
 	}
-	call.approval = cmp.Or(contextApproval(ctx), &c.approval)
+	call.approval = cmp.Or(ApprovalOf(ctx), &c.approval)
 	answer, err := c.runUntilApproved(ctx, call, request, response)
 	if err != nil && call.id != "" && call.outcomeUnknown.Load() {
 		err = &OutcomeUnknownError{Request: call.id, Err: err}
@@ -401,8 +407,8 @@ func newCall(ctx context.Context, route api.Route, request any) (*call, error) {
 		c.upload = stage.State
 	}
 	if route.Changes {
-		id, given := ctx.Value(requestIDKey{}).([16]byte)
-		if !given || id == ([16]byte{}) {
+		id := RequestIDOf(ctx)
+		if id == ([16]byte{}) {
 			rand.Read(id[:])
 		}
 		c.id = hex.EncodeToString(id[:])

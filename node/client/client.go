@@ -213,7 +213,8 @@ func New(config Config) (*Client, error) {
 type Handler func(ctx context.Context, route string, request, response any) (Answer, error)
 
 // InProcess returns a client that passes each request to handler, without retries. It has no connections and no
-// members, so use only [Client.Do] and the methods for keys. A node's Transit port calls the node's routes this way.
+// members, and does not send secrets or stream responses. A node's Transit port and a program that embeds a node call
+// the node's routes this way.
 func InProcess(handler Handler) *Client { return &Client{inProcess: handler} }
 
 // For returns a new client that contacts and trusts only the members of cluster. It has the same Key, Timeout,

@@ -4,17 +4,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"time"
 
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/batch"
 )
 
-// UseBatch implements [batch.Custodian]. It performs one key operation on each of items in a single request to the
-// cluster, and returns the key version used and the results in order.
-//
-// If there are fewer results than items, the remaining items were not attempted. If there is neither a result nor an
-// error, batching is not supported, and the caller must send the items individually.
 func (r *remote) UseBatch(ctx context.Context, op batch.Operation, items []api.Item) (uint32, []api.Result, error) {
 	version, results, err := r.sendItems(ctx, op, items)
 	switch {
@@ -49,29 +43,4 @@ func (r *remote) sendItems(ctx context.Context, op batch.Operation, items []api.
 		response, err := r.client().KeySign(ctx, request)
 		return response.Version, response.Results, err
 	}
-}
-
-// UseBatch implements [batch.Custodian] for the wrapper that [Recorded] returns. It forwards the batch to the wrapped
-// custodian, and reports each result as a separate call with an equal part of the elapsed time. A failure of the whole
-// batch is reported as one call.
-func (r *recorded) UseBatch(ctx context.Context, op batch.Operation, items []api.Item) (uint32, []api.Result, error) {
-	custodian, ok := r.wrapped.(batch.Custodian)
-	if !ok {
-		return 0, nil, nil // batching is not supported
-	}
-	began := time.Now()
-	version, results, err := custodian.UseBatch(ctx, op, items)
-	if err != nil {
-		r.reportCall(ctx, string(op.Verb), op.Key, began, err)
-		return 0, nil, err
-	}
-	program, took := ProgramOf(ctx), time.Since(began)
-	for _, result := range results {
-		use := Use{Program: program, Operation: string(op.Verb), Key: op.Key, Took: took / time.Duration(len(results))}
-		if result.Error != nil {
-			use.Err = result.Error
-		}
-		r.report(use)
-	}
-	return version, results, nil
 }

@@ -6,12 +6,10 @@ import (
 	"iter"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
-	"github.com/keycustodian/keycustodian/node/custodian/newest"
-	"github.com/keycustodian/keycustodian/node/custodian/stale"
-	"github.com/keycustodian/keycustodian/node/custodian/unusable"
 )
 
 // maxHandles is the number of key handles that a remote custodian caches. When the cache is full, it is cleared.
@@ -20,11 +18,11 @@ const maxHandles = 10_000
 // remote is a [Custodian] that forwards calls to the cluster.
 //
 // A node that has lost contact with the quorum still responds, but from state that may be stale. The Custodian
-// interface has no result for this. A caller that needs to know passes a context from [stale.WithTracking], in which
-// Key and Encrypt set a flag with [stale.Mark].
+// interface has no result for this. A caller that needs to know passes a context from [WithStaleTracking], in which
+// Key and Encrypt set a flag.
 type remote struct {
 	client func() *client.Client // returns the client for the next request
-	seen   newest.Versions
+	seen   NewestVersions
 
 	commandVersion atomic.Pointer[cachedCommandVersion] // nil until the cluster has been queried
 
@@ -70,11 +68,7 @@ func (r *remote) Keys(ctx context.Context, prefix string) iter.Seq2[api.Key, err
 	}
 }
 
-// SeenVersions implements [newest.Source].
-func (r *remote) SeenVersions() *newest.Versions { return &r.seen }
-
-// SeenVersions implements [newest.Source] for the wrapper that [Recorded] returns.
-func (r *recorded) SeenVersions() *newest.Versions { return newest.Of(r.wrapped) }
+func (r *remote) SeenVersions() *NewestVersions { return &r.seen }
 
 func (r *remote) Key(ctx context.Context, name string) (api.Key, error) {
 	var key api.Key
@@ -84,9 +78,9 @@ func (r *remote) Key(ctx context.Context, name string) (api.Key, error) {
 	}
 	r.seen.Record(key.Name, key.Newest)
 	if isPossiblyStale(response) {
-		stale.Mark(ctx)
+		markStale(ctx)
 		// If the requested version appears to be disabled, it may have been enabled since. Return a retryable error.
-		return key, unusable.CheckStaleVersion(key, name)
+		return key, checkStaleVersion(key, name)
 	}
 	return key, nil
 }
@@ -95,14 +89,14 @@ func (r *remote) Key(ctx context.Context, name string) (api.Key, error) {
 // the node's last contact with a quorum, or -1 if it has had none.
 func isPossiblyStale(response client.Answer) bool { return response.StateAge != 0 }
 
-// Encrypt implements [Custodian]. Under [stale.WithTracking], the node first tries to confirm the key's newest version
+// Encrypt implements [Custodian]. Under [WithStaleTracking], the node first tries to confirm the key's newest version
 // with a quorum, and ctx is marked as stale if it could not.
 func (r *remote) Encrypt(ctx context.Context, key string, plaintext, additional []byte) (api.EncryptResponse, error) {
 	var result api.EncryptResponse
-	request := api.EncryptRequest{Key: key, Plaintext: plaintext, Additional: additional, Confirm: stale.IsTracked(ctx)}
+	request := api.EncryptRequest{Key: key, Plaintext: plaintext, Additional: additional, Confirm: isStaleTracked(ctx)}
 	response, err := r.client().Do(ctx, api.KeyEncrypt, request, &result)
 	if isPossiblyStale(response) {
-		stale.Mark(ctx)
+		markStale(ctx)
 	}
 	return result, err
 }
@@ -173,4 +167,58 @@ func (r *remote) DecryptRSA(
 		return nil, err
 	}
 	return decrypter.Decrypt(nil, ciphertext, options)
+}
+
+func (r *remote) HMAC(ctx context.Context, key string, hash crypto.Hash, message []byte) ([]byte, error) {
+	return r.client().HMAC(ctx, key, hash, message)
+}
+
+func (r *remote) Certificate(ctx context.Context, key string) ([][]byte, error) {
+	return r.client().Certificate(ctx, key)
+}
+
+func (r *remote) SetCertificate(ctx context.Context, key string, chain [][]byte) (api.Key, error) {
+	return r.client().SetCertificate(ctx, key, chain)
+}
+
+func (r *remote) ScheduleRotation(ctx context.Context, name string, every time.Duration) (api.Key, error) {
+	seconds := int64(every / time.Second)
+	if seconds == 0 && every != 0 {
+		// Truncated to 0, a fraction of a second would cancel the schedule. Send a value that the cluster rejects
+		// instead: 1 for a positive fraction, which is too short, and a negative number for a negative one.
+		seconds = min(1, int64(every))
+	}
+	return r.updateKey(ctx, api.KeySchedule, api.KeyScheduleRequest{Key: name, RotateEverySeconds: seconds})
+}
+
+func (r *remote) DisableMarked(ctx context.Context, key, mark string) (api.Key, error) {
+	return r.updateKey(ctx, api.KeyDisableMarked, api.KeyMarkRequest{Key: key, Mark: mark})
+}
+
+func (r *remote) EnableMarked(ctx context.Context, key, mark string) (api.Key, error) {
+	return r.updateKey(ctx, api.KeyEnableMarked, api.KeyMarkRequest{Key: key, Mark: mark})
+}
+
+func (r *remote) EnableKey(ctx context.Context, key string) (api.Key, error) {
+	return r.updateKey(ctx, api.KeyEnable, api.KeyRequest{Key: key})
+}
+
+func (r *remote) DisableKey(ctx context.Context, key string) (api.Key, error) {
+	return r.updateKey(ctx, api.KeyDisable, api.KeyRequest{Key: key})
+}
+
+func (r *remote) DeleteKey(ctx context.Context, name string) (api.Key, error) {
+	return r.updateKey(ctx, api.KeyDelete, api.KeyDeleteRequest{Key: name})
+}
+
+func (r *remote) LabelKey(ctx context.Context, name string, labels map[string]string) (api.Key, error) {
+	return r.updateKey(ctx, api.KeyLabels, api.KeyLabelsRequest{Key: name, Labels: labels})
+}
+
+// updateKey sends a request that modifies a key, and returns the updated key.
+func (r *remote) updateKey(ctx context.Context, route string, request any) (api.Key, error) {
+	var key api.Key
+	_, err := r.client().Do(ctx, route, request, &key)
+	r.seen.Record(key.Name, key.Newest)
+	return key, err
 }

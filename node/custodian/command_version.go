@@ -3,8 +3,6 @@ package custodian
 import (
 	"context"
 	"time"
-
-	"github.com/keycustodian/keycustodian/node/custodian/commandversion"
 )
 
 // commandVersionTTL is how long the agent assumes that a cluster with too low a command version has not been upgraded.
@@ -16,7 +14,7 @@ type cachedCommandVersion struct {
 	fetchedAt time.Time
 }
 
-// HasCommandVersion implements [commandversion.Source]. A cluster's version only rises, so once that is high enough,
+// HasCommandVersion implements [Custodian]. A cluster's version only rises, so once that is high enough,
 // the cluster is not queried again.
 func (r *remote) HasCommandVersion(ctx context.Context, version uint64) (bool, error) {
 	cached := r.commandVersion.Load()
@@ -29,9 +27,4 @@ func (r *remote) HasCommandVersion(ctx context.Context, version uint64) (bool, e
 	}
 	r.commandVersion.Store(&cachedCommandVersion{identity.CommandVersion, time.Now()})
 	return identity.CommandVersion >= version, nil
-}
-
-// HasCommandVersion implements [commandversion.Source] for the wrapper that [Recorded] returns.
-func (r *recorded) HasCommandVersion(ctx context.Context, version uint64) (bool, error) {
-	return commandversion.IsEnabled(ctx, r.wrapped, version)
 }

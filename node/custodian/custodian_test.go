@@ -8,8 +8,10 @@ import (
 	"crypto/sha256"
 	"crypto/x509"
 	"slices"
+	"strings"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/custodian"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -87,5 +89,13 @@ func TestFromClient(t *testing.T) {
 	if plain, err := backend.Decrypt(ctx, custodian.Ref("b/aes", encrypted.Version), encrypted.Ciphertext, []byte("row")); err != nil ||
 		string(plain) != "secret" {
 		t.Errorf("AES: %q, %v", plain, err)
+	}
+}
+
+func TestIsKeyNameAgreesWithTheState(t *testing.T) {
+	for _, name := range []string{"", "a", "A", "t/KEK_1", "aB@1", "a\u212a", "a\u0130", "a" + strings.Repeat("B", 128)} {
+		if got := custodian.IsKeyName(name); got != (fsm.ValidateKeyName(name) == nil) {
+			t.Errorf("%q is valid: %v", name, got)
+		}
 	}
 }

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/batch"
 )
 
 // Program identifies the program on whose behalf a custodian is called.
@@ -40,28 +41,9 @@ type Use struct {
 
 // Recorded wraps c in a custodian that calls report after each call, for example to log it. report may be called
 // concurrently.
-//
-// The result implements [Manager] or [Marker] if c does. It implements [Certifier], [Scheduler] and [HMACer] only if c
-// implements all three as well as Marker.
-func Recorded(c Custodian, report func(Use)) Custodian {
-	r := &recorded{c, report}
-	if m, ok := c.(allExtensions); ok {
-		return &recordedAll{&recordedMarker{&recordedManager{r, m}, m}, m}
-	}
-	if m, ok := c.(Marker); ok {
-		return &recordedMarker{&recordedManager{r, m}, m}
-	}
-	if m, ok := c.(Manager); ok {
-		return &recordedManager{r, m}
-	}
-	return r
-}
+func Recorded(c Custodian, report func(Use)) Custodian { return &recorded{c, report} }
 
 // recorded forwards the calls of [Custodian] to the wrapped custodian, and reports them.
-//
-// Callers detect optional interfaces by type assertion, so a wrapper must not implement one that the wrapped custodian
-// does not. There are therefore three more wrappers, each embedding the previous one: recordedManager adds [Manager],
-// recordedMarker adds [Marker], and recordedAll adds the rest.
 type recorded struct {
 	wrapped Custodian
 	report  func(Use)
@@ -126,41 +108,75 @@ func (r *recorded) Random(ctx context.Context, n int) ([]byte, error) {
 	return record(r, ctx, "random", "", func() ([]byte, error) { return r.wrapped.Random(ctx, n) })
 }
 
-type recordedManager struct {
-	*recorded
-	manager Manager
+func (r *recorded) EnableKey(ctx context.Context, key string) (api.Key, error) {
+	return record(r, ctx, "enable", key, func() (api.Key, error) { return r.wrapped.EnableKey(ctx, key) })
 }
 
-func (r *recordedManager) EnableKey(ctx context.Context, key string) (api.Key, error) {
-	return record(r.recorded, ctx, "enable", key, func() (api.Key, error) { return r.manager.EnableKey(ctx, key) })
+func (r *recorded) DisableKey(ctx context.Context, key string) (api.Key, error) {
+	return record(r, ctx, "disable", key, func() (api.Key, error) { return r.wrapped.DisableKey(ctx, key) })
 }
 
-func (r *recordedManager) DisableKey(ctx context.Context, key string) (api.Key, error) {
-	return record(r.recorded, ctx, "disable", key, func() (api.Key, error) { return r.manager.DisableKey(ctx, key) })
+func (r *recorded) DeleteKey(ctx context.Context, name string) (api.Key, error) {
+	return record(r, ctx, "delete", name, func() (api.Key, error) { return r.wrapped.DeleteKey(ctx, name) })
 }
 
-func (r *recordedManager) DeleteKey(ctx context.Context, name string) (api.Key, error) {
-	return record(r.recorded, ctx, "delete", name, func() (api.Key, error) { return r.manager.DeleteKey(ctx, name) })
+func (r *recorded) LabelKey(ctx context.Context, name string, labels map[string]string) (api.Key, error) {
+	return record(r, ctx, "label", name,
+		func() (api.Key, error) { return r.wrapped.LabelKey(ctx, name, labels) })
 }
 
-func (r *recordedManager) LabelKey(ctx context.Context, name string, labels map[string]string) (api.Key, error) {
-	return record(r.recorded, ctx, "label", name,
-		func() (api.Key, error) { return r.manager.LabelKey(ctx, name, labels) })
+func (r *recorded) DisableMarked(ctx context.Context, key, mark string) (api.Key, error) {
+	return record(r, ctx, "disable", key,
+		func() (api.Key, error) { return r.wrapped.DisableMarked(ctx, key, mark) })
 }
 
-type recordedMarker struct {
-	*recordedManager
-	marker Marker
+func (r *recorded) EnableMarked(ctx context.Context, key, mark string) (api.Key, error) {
+	return record(r, ctx, "enable", key,
+		func() (api.Key, error) { return r.wrapped.EnableMarked(ctx, key, mark) })
 }
 
-func (r *recordedMarker) DisableMarked(ctx context.Context, key, mark string) (api.Key, error) {
-	return record(r.recorded, ctx, "disable", key,
-		func() (api.Key, error) { return r.marker.DisableMarked(ctx, key, mark) })
+// UseBatch reports each result as a separate call with an equal part of the elapsed time. A failure of the whole batch
+// is reported as one call.
+func (r *recorded) UseBatch(ctx context.Context, op batch.Operation, items []api.Item) (uint32, []api.Result, error) {
+	began := time.Now()
+	version, results, err := r.wrapped.UseBatch(ctx, op, items)
+	if err != nil {
+		r.reportCall(ctx, string(op.Verb), op.Key, began, err)
+		return 0, nil, err
+	}
+	program, took := ProgramOf(ctx), time.Since(began)
+	for _, result := range results {
+		use := Use{Program: program, Operation: string(op.Verb), Key: op.Key, Took: took / time.Duration(len(results))}
+		if result.Error != nil {
+			use.Err = result.Error
+		}
+		r.report(use)
+	}
+	return version, results, nil
 }
 
-func (r *recordedMarker) EnableMarked(ctx context.Context, key, mark string) (api.Key, error) {
-	return record(r.recorded, ctx, "enable", key,
-		func() (api.Key, error) { return r.marker.EnableMarked(ctx, key, mark) })
+func (r *recorded) HMAC(ctx context.Context, key string, hash crypto.Hash, message []byte) ([]byte, error) {
+	return record(r, ctx, "mac", key, func() ([]byte, error) { return r.wrapped.HMAC(ctx, key, hash, message) })
+}
+
+func (r *recorded) Certificate(ctx context.Context, key string) ([][]byte, error) {
+	return record(r, ctx, "certificate", key, func() ([][]byte, error) { return r.wrapped.Certificate(ctx, key) })
+}
+
+func (r *recorded) SetCertificate(ctx context.Context, key string, chain [][]byte) (api.Key, error) {
+	return record(r, ctx, "set certificate", key,
+		func() (api.Key, error) { return r.wrapped.SetCertificate(ctx, key, chain) })
+}
+
+func (r *recorded) ScheduleRotation(ctx context.Context, name string, every time.Duration) (api.Key, error) {
+	return record(r, ctx, "schedule", name,
+		func() (api.Key, error) { return r.wrapped.ScheduleRotation(ctx, name, every) })
+}
+
+func (r *recorded) SeenVersions() *NewestVersions { return r.wrapped.SeenVersions() }
+
+func (r *recorded) HasCommandVersion(ctx context.Context, version uint64) (bool, error) {
+	return r.wrapped.HasCommandVersion(ctx, version)
 }
 
 // record runs call, reports its duration and error through r, and returns its results.

@@ -8,13 +8,12 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/custodian"
 	"github.com/keycustodian/keycustodian/node/transit"
 )
 
 // striking is a custodian that returns each ciphertext as its plaintext, but refuses those that are "bad".
 type striking struct {
-	custodian.Custodian
+	noCluster
 	code  api.Code
 	asked atomic.Int32
 }

@@ -87,14 +87,6 @@ func (m *messageSigner) Sign(io.Reader, []byte, crypto.SignerOpts) ([]byte, erro
 	return nil, errors.ErrUnsupported
 }
 
-// certifier returns the custodian's optional interface for certificates, or an error if it is not implemented.
-func (s *server) certifier() (custodian.Certifier, error) {
-	if c, ok := s.custodian.(custodian.Certifier); ok {
-		return c, nil
-	}
-	return nil, invalid("this server does not support certificates: use nodectl key certificate")
-}
-
 // maxCertificates bounds the search for a chain in a request. It counts distinct certificates, and is above the
 // cluster's limit for a chain, so it refuses no request that could succeed.
 const maxCertificates = 32
@@ -130,11 +122,7 @@ func setCertificate(s *server, ctx context.Context, q *request) (*response, erro
 			certs.QuotedSubject(unused[0]))
 	}
 
-	certifier, err := s.certifier()
-	if err != nil {
-		return nil, err
-	}
-	if _, err := certifier.SetCertificate(ctx, custodian.Ref(q.keyName, version.Number), chain.DER()); err != nil {
+	if _, err := s.custodian.SetCertificate(ctx, custodian.Ref(q.keyName, version.Number), chain.DER()); err != nil {
 		return nil, s.explain(ctx, err, api.VerbManage, q.keyName)
 	}
 	return keyResponse(q, key, "certificate_chain", text), nil
@@ -145,11 +133,7 @@ func (s *server) chainText(ctx context.Context, name string, v api.KeyVersion) (
 	if v.Certificate == nil {
 		return "", nil
 	}
-	certifier, err := s.certifier()
-	if err != nil {
-		return "", err
-	}
-	chain, err := certifier.Certificate(ctx, custodian.Ref(name, v.Number))
+	chain, err := s.custodian.Certificate(ctx, custodian.Ref(name, v.Number))
 	if err != nil {
 		return "", s.explain(ctx, err, api.VerbList, name)
 	}

@@ -12,7 +12,6 @@ import (
 	"github.com/keycustodian/keycustodian/node/client/retry"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/custodian"
-	"github.com/keycustodian/keycustodian/node/custodian/stale"
 )
 
 // These key labels store Vault's per-key settings. See "Vault's ciphertexts and signatures" in docs/format.md.
@@ -24,18 +23,10 @@ const (
 
 func deletionAllowed(key api.Key) bool { return key.Labels[labelDeletion] == "true" }
 
-// manager returns the custodian's optional interface for modifying keys, or an error if it is not implemented.
-func (s *server) manager() (custodian.Manager, error) {
-	if m, ok := s.custodian.(custodian.Manager); ok {
-		return m, nil
-	}
-	return nil, invalid("this server cannot change or delete keys: use nodectl key")
-}
-
 // keyToChange looks up a key that is about to be modified. The current settings determine which changes are made, so
 // it returns an error for a stale read, which no quorum has confirmed.
 func (s *server) keyToChange(ctx context.Context, name string) (api.Key, error) {
-	trackedCtx, wasStale := stale.WithTracking(ctx)
+	trackedCtx, wasStale := custodian.WithStaleTracking(ctx)
 	key, err := s.lookUpKey(trackedCtx, name)
 	if err == nil && wasStale() {
 		err = s.explain(ctx, retry.StaleReadError(), api.VerbList, name)
@@ -67,11 +58,7 @@ func configureKey(s *server, ctx context.Context, q *request) (*response, error)
 		}
 	}
 	if !maps.Equal(labels, key.Labels) {
-		manager, err := s.manager()
-		if err != nil {
-			return nil, err
-		}
-		if key, err = manager.LabelKey(ctx, q.keyName, labels); err != nil {
+		if key, err = s.custodian.LabelKey(ctx, q.keyName, labels); err != nil {
 			return nil, s.explain(ctx, err, api.VerbManage, q.keyName)
 		}
 	}
@@ -84,11 +71,7 @@ func (s *server) updateSchedule(ctx context.Context, q *request, key api.Key) (a
 	if !q.fields.has("auto_rotate_period") || int64(period/time.Second) == key.RotateEverySeconds {
 		return key, nil
 	}
-	scheduler, ok := s.custodian.(custodian.Scheduler)
-	if !ok {
-		return key, invalid("auto_rotate_period: this server cannot schedule key rotation: use nodectl key schedule")
-	}
-	key, err := scheduler.ScheduleRotation(ctx, q.keyName, period)
+	key, err := s.custodian.ScheduleRotation(ctx, q.keyName, period)
 	if err != nil {
 		return key, s.explain(ctx, err, api.VerbRotate, q.keyName)
 	}

@@ -21,7 +21,6 @@ import (
 	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
-	"github.com/keycustodian/keycustodian/node/custodian/commandversion"
 )
 
 const (
@@ -68,7 +67,7 @@ func (q *request) bindContexts(ctx context.Context, all items) {
 	if len(withContext) == 0 {
 		return
 	}
-	canBind, err := commandversion.IsEnabled(ctx, q.server.custodian, bindingSince)
+	canBind, err := q.server.custodian.HasCommandVersion(ctx, bindingSince)
 	if err != nil {
 		err = q.server.explain(ctx, err, api.VerbEncrypt, q.keyName)
 	} else if !canBind {

@@ -24,11 +24,7 @@ func deleteKey(s *server, ctx context.Context, q *request) (*response, error) {
 			strings.TrimPrefix(q.keyName, q.mount+"/"))
 	}
 
-	manager, err := s.manager()
-	if err != nil {
-		return nil, err
-	}
-	key, err = manager.DeleteKey(ctx, q.keyName)
+	key, err = s.custodian.DeleteKey(ctx, q.keyName)
 	s.keyCache.evict(q.keyName)
 	if err != nil {
 		return nil, s.explain(ctx, err, api.VerbManage, q.keyName)
@@ -70,14 +66,10 @@ func trimKey(s *server, ctx context.Context, q *request) (*response, error) {
 			"min_available_version: raise min_decryption_version and min_encryption_version to %d first", oldest)
 	}
 
-	manager, err := s.manager()
-	if err != nil {
-		return nil, err
-	}
 	trimmed := false
 	for _, v := range key.Versions {
 		if v.Number < oldest && isAvailable(v) {
-			if key, err = manager.DeleteKey(ctx, custodian.Ref(q.keyName, v.Number)); err != nil {
+			if key, err = s.custodian.DeleteKey(ctx, custodian.Ref(q.keyName, v.Number)); err != nil {
 				return nil, s.explain(ctx, err, api.VerbManage, q.keyName)
 			}
 			trimmed = true

@@ -12,7 +12,7 @@ import (
 )
 
 // stub is a custodian whose AES keys are known: version N of each is 32 times the byte N.
-type stub struct{ custodian.Custodian }
+type stub struct{ noCluster }
 
 func (stub) Decrypt(_ context.Context, ref string, ciphertext, additional []byte) ([]byte, error) {
 	_, version, _ := custodian.ParseRef(ref)

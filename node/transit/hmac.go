@@ -6,7 +6,6 @@ import (
 
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
 func isHMAC(key api.Key) bool { return keytype.ByName(key.Type).Family == keytype.HMAC }
@@ -38,10 +37,7 @@ func computeHMAC(s *server, ctx context.Context, q *request) (*response, error) 
 // prepareHMAC prepares an item so that [request.runKeyOps] computes the HMAC of its input. number is the key version,
 // or 0 for the newest.
 func (q *request) prepareHMAC(ctx context.Context, it *item, key api.Key, number uint32, hashName string) error {
-	_, supportsHMAC := q.server.custodian.(custodian.HMACer)
 	switch {
-	case !supportsHMAC:
-		return keyError("hmac: this server does not support HMACs: use nodectl key mac")
 	case !isHMAC(key):
 		return keyError("hmac: key %s is of type %s, but HMAC requires a key of type hmac here: "+
 			"create a separate key with type=hmac",

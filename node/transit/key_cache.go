@@ -6,7 +6,6 @@ import (
 
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/custodian"
-	"github.com/keycustodian/keycustodian/node/custodian/stale"
 )
 
 const (
@@ -95,7 +94,7 @@ func (q *request) keyFor(version uint32) (api.Key, error) {
 	}
 
 	now := time.Now()
-	ctx, wasStale := stale.WithTracking(q.http.Context())
+	ctx, wasStale := custodian.WithStaleTracking(q.http.Context())
 	key, err := q.server.lookUpKey(ctx, q.keyName)
 	lookup.fetched, lookup.err = true, err
 	if err != nil {

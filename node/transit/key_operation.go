@@ -62,17 +62,16 @@ func (q *request) runKeyOps(ctx context.Context, all items) {
 }
 
 // sendInBatches sends items with the same keyOp in as few requests as their size allows. It returns the items that must
-// be sent individually, which is all of them if the custodian does not support batches.
+// be sent individually.
 func (q *request) sendInBatches(ctx context.Context, rest items) (unprocessed items) {
-	custodian, canBatch := q.server.custodian.(batch.Custodian)
-	for canBatch && len(rest) > 1 {
+	for len(rest) > 1 {
 		inputs := rest.firstInputs()
 		if len(inputs) < 2 { // the next two items are too large for one batch
 			unprocessed = append(unprocessed, rest[0])
 			rest = rest[1:]
 			continue
 		}
-		version, results, err := custodian.UseBatch(ctx, q.operation(rest[0].op), inputs)
+		version, results, err := q.server.custodian.UseBatch(ctx, q.operation(rest[0].op), inputs)
 		if err != nil {
 			failed := q.explainKeyOpError(ctx, rest[0].op, err)
 			rest.each(func(*item) error { return failed })
@@ -161,8 +160,7 @@ func (q *request) callCustodian(ctx context.Context, it *item) (err error) {
 	case api.VerbDecrypt:
 		it.output, err = backend.Decrypt(ctx, op.Key, in.Input, in.Additional)
 	case api.VerbMAC:
-		hmacer := backend.(custodian.HMACer) // prepareHMAC has checked the type
-		it.output, err = hmacer.HMAC(ctx, op.Key, op.Hash, in.Input)
+		it.output, err = backend.HMAC(ctx, op.Key, op.Hash, in.Input)
 	case api.VerbSign:
 		var options crypto.SignerOpts = op.Hash
 		if op.PSS {

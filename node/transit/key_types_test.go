@@ -9,13 +9,12 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/internal/keys/keytype/keytypetest"
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/custodian"
 	"github.com/keycustodian/keycustodian/node/transit"
 )
 
 // makesAll is a custodian without keys that accepts a new key of any type.
 type makesAll struct {
-	custodian.Custodian
+	noCluster
 	made string // the last type
 }
 

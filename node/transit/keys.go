@@ -21,9 +21,6 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/custodian"
-	"github.com/keycustodian/keycustodian/node/custodian/keyname"
-	"github.com/keycustodian/keycustodian/node/custodian/stale"
-	"github.com/keycustodian/keycustodian/node/custodian/unusable"
 )
 
 // keyTypes maps Vault's names of key types to the cluster's names, where the two differ.
@@ -60,7 +57,7 @@ func (s *server) lookUpKey(ctx context.Context, name string) (api.Key, error) {
 	if !isDeleted(key) {
 		return key, nil
 	}
-	if err := unusable.ConfirmWithQuorum(ctx, s.fetchKey, name); err != nil {
+	if err := custodian.ConfirmWithQuorum(ctx, s.fetchKey, name); err != nil {
 		return key, s.explain(ctx, err, api.VerbList, name)
 	}
 	deletedErr := &api.Error{
@@ -99,7 +96,7 @@ func readKey(s *server, ctx context.Context, q *request) (*response, error) {
 func listKeys(s *server, ctx context.Context, q *request) (*response, error) {
 	names := []string{}
 	var filter custodian.Narrowing // a custodian may ignore the filter, so the loop checks "after" again
-	if after := q.mount + "/" + q.fields.text("after"); keyname.Valid(after) {
+	if after := q.mount + "/" + q.fields.text("after"); custodian.IsKeyName(after) {
 		filter.After = after
 	}
 	for key, err := range s.custodian.Keys(custodian.WithNarrowing(ctx, filter), q.mount+"/") {
@@ -283,7 +280,7 @@ func rotateKey(s *server, ctx context.Context, q *request) (*response, error) {
 
 // keyToShow looks up the request's key, and adds a warning if the result may be stale.
 func (s *server) keyToShow(ctx context.Context, q *request) (api.Key, error) {
-	trackedCtx, wasStale := stale.WithTracking(ctx)
+	trackedCtx, wasStale := custodian.WithStaleTracking(ctx)
 	key, err := s.lookUpKey(trackedCtx, q.keyName)
 	if err == nil && wasStale() {
 		q.warn("this response may be outdated, because no quorum of nodes has confirmed it: %s",
@@ -291,3 +288,7 @@ func (s *server) keyToShow(ctx context.Context, q *request) (api.Key, error) {
 	}
 	return key, err
 }
+
+// keyNameRule describes the names that [custodian.IsKeyName] accepts, for use in error messages.
+const keyNameRule = "names must have at most 128 characters from a-z A-Z 0-9 . _ - " +
+	"and start with a lower-case letter or digit"

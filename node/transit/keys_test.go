@@ -9,7 +9,6 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/node/custodian"
-	"github.com/keycustodian/keycustodian/node/custodian/agenttest"
 )
 
 // SPIRE reads every listed key when it starts, and exits if one lacks its latest version.
@@ -19,8 +18,8 @@ func TestListedKeysHaveTheirLatestVersion(t *testing.T) {
 	for key, steps := range map[string]string{"all": "-", "back": "- +", "newest": "-@3", "oldest": "-@1", "cut": ""} {
 		s.play(key, steps)
 	}
-	_, err := custodian.FromClient(s.cluster.Client()).(custodian.Manager).DeleteKey(t.Context(), "db/cut@3")
-	agenttest.Must(t, err)
+	_, err := custodian.FromClient(s.cluster.Client()).DeleteKey(t.Context(), "db/cut@3")
+	noError(t, err)
 	listed := s.must("LIST db/keys", "")["keys"].([]any)
 	if fmt.Sprint(listed) != "[back oldest]" {
 		t.Errorf("listed: %v", listed)
@@ -39,8 +38,8 @@ func TestADisabledHMACKeyIsListed(t *testing.T) {
 	t.Parallel()
 	s := serve(t)
 	s.must("PUT db/keys/mac", object("type", "hmac", "key_size", "32"))
-	_, err := custodian.FromClient(s.cluster.Client()).(custodian.Manager).DisableKey(t.Context(), "db/mac")
-	agenttest.Must(t, err)
+	_, err := custodian.FromClient(s.cluster.Client()).DisableKey(t.Context(), "db/mac")
+	noError(t, err)
 	if listed := fmt.Sprint(s.must("LIST db/keys", "")["keys"]); listed != "[mac]" {
 		t.Errorf("listed: %s", listed)
 	}
@@ -52,13 +51,13 @@ func TestRotatingACertifiedKeyWarns(t *testing.T) {
 	s.must("PUT db/keys/code", object("type", "ecdsa-p256"))
 	backend := custodian.FromClient(s.cluster.Client())
 	key, err := backend.Key(t.Context(), "db/code")
-	agenttest.Must(t, err)
+	noError(t, err)
 	public, _ := x509.ParsePKIXPublicKey(key.Versions[0].Public)
 	_, issuer, _ := ed25519.GenerateKey(nil)
 	der, err := x509.CreateCertificate(rand.Reader, new(x509.Certificate), new(x509.Certificate), public, issuer)
-	agenttest.Must(t, err)
-	_, err = backend.(custodian.Certifier).SetCertificate(t.Context(), key.Name, [][]byte{der})
-	agenttest.Must(t, err)
+	noError(t, err)
+	_, err = backend.SetCertificate(t.Context(), key.Name, [][]byte{der})
+	noError(t, err)
 	_, response := s.ask("PUT db/keys/code/rotate", "")
 	if !strings.Contains(fmt.Sprint(response["warnings"]), "db/code@2 has no certificate, and the certificate of db/code@1") {
 		t.Errorf("response: %v", response)

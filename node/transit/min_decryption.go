@@ -3,9 +3,6 @@ package transit
 // This file implements min_decryption_version, Vault's setting for the oldest usable version of a key, by disabling the
 // older versions in the cluster. Each such version gets a mark, a string that records why it was disabled. Lowering the
 // minimum enables only the marked versions, and so never one that an operator has disabled.
-//
-// Marks are optional: the custodian, the handler's connection to the cluster, may not implement them. Without marks,
-// the minimum can be raised, but a request to lower it is refused.
 
 import (
 	"context"
@@ -59,18 +56,9 @@ func (s *server) enableFrom(ctx context.Context, key api.Key, oldest uint32) (ap
 			continue // the previous minimum allowed this version, so it was disabled for another reason
 		}
 		// An unmarked version below the previous minimum was disabled either by an operator, or by a minimum that
-		// was raised without marks. If marks are supported, EnableMarked succeeds and leaves that version disabled.
-		// If they are not, the request is refused.
-		marker, ok := s.custodian.(custodian.Marker)
-		if !ok {
-			return key, invalid("min_decryption_version cannot be lowered from %d through this API, "+
-				"because an operator may also have disabled the older versions "+
-				"(this server cannot tell who disabled a version): "+
-				"to enable a version and lower the minimum, run nodectl key enable %s",
-				previousMin, custodian.Ref(name, oldest))
-		}
+		// was raised without marks. EnableMarked succeeds and leaves that version disabled.
 		var err error
-		if key, err = marker.EnableMarked(ctx, custodian.Ref(name, v.Number), minimumMark); err != nil {
+		if key, err = s.custodian.EnableMarked(ctx, custodian.Ref(name, v.Number), minimumMark); err != nil {
 			return key, s.explain(ctx, err, api.VerbManage, name)
 		}
 	}
@@ -78,24 +66,15 @@ func (s *server) enableFrom(ctx context.Context, key api.Key, oldest uint32) (ap
 }
 
 // disableBefore disables the versions below oldest in the cluster, so that no agent can use them. It sets minimumMark
-// on them if the custodian supports marks.
+// on them.
 func (s *server) disableBefore(ctx context.Context, key api.Key, oldest uint32) (api.Key, error) {
 	name := key.Name
-	marker, useMarks := s.custodian.(custodian.Marker)
 	for _, v := range key.Versions {
 		if v.Number >= oldest || v.State != api.VersionEnabled {
 			continue
 		}
-		manager, err := s.manager()
-		if err != nil {
-			return key, err
-		}
-		if useMarks {
-			key, err = marker.DisableMarked(ctx, custodian.Ref(name, v.Number), minimumMark)
-		} else {
-			key, err = manager.DisableKey(ctx, custodian.Ref(name, v.Number))
-		}
-		if err != nil {
+		var err error
+		if key, err = s.custodian.DisableMarked(ctx, custodian.Ref(name, v.Number), minimumMark); err != nil {
 			return key, s.explain(ctx, err, api.VerbManage, name)
 		}
 	}

@@ -22,7 +22,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
-	"github.com/keycustodian/keycustodian/node/custodian/keyname"
+	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
 // maxMounts is the maximum number of paths that an agent records, including unmounted ones.
@@ -62,7 +62,7 @@ func (s *server) resolveMount(q *request) error {
 	}
 	if q.keyName != "" {
 		q.keyName = m.Prefix + strings.TrimPrefix(q.keyName, q.mount)
-		if !keyname.Valid(q.keyName) {
+		if !custodian.IsKeyName(q.keyName) {
 			return invalid("key name %.160q is too long: the limit is 128 characters, including the mount's prefix",
 				q.keyName)
 		}
@@ -86,7 +86,7 @@ func (q *request) mountPath() (string, error) {
 }
 
 // isValidPrefix reports whether a key below prefix can have a valid name, by testing a one-letter name.
-func isValidPrefix(prefix string) bool { return keyname.Valid(prefix + "/k") }
+func isValidPrefix(prefix string) bool { return custodian.IsKeyName(prefix + "/k") }
 
 // hasKeys reports whether the cluster has, or had, a key below a prefix.
 func (s *server) hasKeys(ctx context.Context, prefix string) (bool, error) {
@@ -115,7 +115,7 @@ func enableMount(s *server, ctx context.Context, q *request) (*response, error) 
 		return nil, err
 	}
 	if !isValidPrefix(path) {
-		return nil, invalid("invalid mount path %.140q: %s", path, keyname.Rule)
+		return nil, invalid("invalid mount path %.140q: %s", path, keyNameRule)
 	}
 	settings, err := q.newMountSettings()
 	if err != nil {

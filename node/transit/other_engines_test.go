@@ -29,8 +29,8 @@ func (stranger) Keys(context.Context, string) iter.Seq2[api.Key, error] {
 
 func TestRequestsForOtherEnginesGetTheTrueCause(t *testing.T) {
 	const cause = "only the Transit engine, not PKI or KV"
-	atNode := transit.NewShared(&host{clients: map[string]transit.Identity{"t": {Client: "app", Custodian: stranger{}}}})
-	for _, h := range []http.Handler{atNode, transit.New(transit.Config{Custodian: stranger{}, Token: "t"})} {
+	atNode := transit.NewShared(&host{clients: map[string]transit.Identity{"t": {Client: "app", Custodian: stranger{user{Custodian: noCluster{}}}}}})
+	for _, h := range []http.Handler{atNode, transit.New(transit.Config{Custodian: stranger{user{Custodian: noCluster{}}}, Token: "t"})} {
 		s := withToken(t, h, "t")
 		for _, c := range []struct {
 			request, body string

@@ -5,7 +5,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/node/cluster/batch"
-	"github.com/keycustodian/keycustodian/node/custodian/stale"
+	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
 // rewrap decrypts a ciphertext and encrypts it again, by default with the newest key version. The plaintext passes
@@ -89,7 +89,7 @@ func (n *newestVersion) encrypt(ctx context.Context, q *request, all items) {
 func (n *newestVersion) encryptAndConfirm(ctx context.Context, q *request, all items) {
 	// An encryption that uses trackedCtx first tries to confirm the newest version with a quorum. wasStale reports
 	// whether any encryption went ahead without that confirmation.
-	trackedCtx, wasStale := stale.WithTracking(ctx)
+	trackedCtx, wasStale := custodian.WithStaleTracking(ctx)
 	q.sendIndividually(trackedCtx, all)
 	all.each(func(it *item) error { // skips the items that have failed
 		n.checked = true

@@ -9,7 +9,6 @@ import (
 
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/custodian"
-	"github.com/keycustodian/keycustodian/node/custodian/agenttest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/transit"
 )
@@ -37,7 +36,7 @@ func TestAShownVersionIsUsed(t *testing.T) {
 			others.Go(func() { s.ask("PUT db/sign/k", object("input", b64("a"))) })
 		}
 		key, err := elsewhere.RotateKey(t.Context(), "db/k")
-		agenttest.Must(t, err)
+		noError(t, err)
 		show()
 		others.Wait()
 		if used := sign(); used < float64(key.Newest) {

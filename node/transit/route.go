@@ -5,7 +5,7 @@ import (
 	"regexp"
 	"strings"
 
-	"github.com/keycustodian/keycustodian/node/custodian/keyname"
+	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
 // These constants name Vault's kinds of operation. Several HTTP methods can map to the same one.
@@ -108,8 +108,8 @@ func (q *request) setMount(mount string) error {
 	q.mount = mount
 	if name := q.pathValue("{key}"); name != "" {
 		q.keyName = mount + "/" + name
-		if !keyname.Valid(q.keyName) {
-			return invalid("invalid key name %.140q: %s", q.keyName, keyname.Rule)
+		if !custodian.IsKeyName(q.keyName) {
+			return invalid("invalid key name %.140q: %s", q.keyName, keyNameRule)
 		}
 	}
 	return nil

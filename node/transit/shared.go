@@ -48,8 +48,7 @@ type Identity struct {
 	Custodian Custodian // provides access to keys, and must have only this client's permissions
 }
 
-// Custodian provides access to keys for one client of a [Host]. To support every Transit operation, it must also
-// implement [custodian.Marker], [custodian.Certifier], [custodian.Scheduler] and [custodian.HMACer].
+// Custodian provides access to keys for one client of a [Host].
 type Custodian interface {
 	custodian.Custodian
 

@@ -12,7 +12,6 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/custodian"
-	"github.com/keycustodian/keycustodian/node/custodian/unusable"
 )
 
 // enabledVersion returns a version of key, or an error if that version is not enabled. Number 0 selects the newest.
@@ -59,7 +58,7 @@ func (s *server) fetchVersion(ctx context.Context, key api.Key, number uint32) (
 		if found, enabled := custodian.Version(fetched, number); enabled {
 			return found, nil
 		}
-	} else if err := unusable.ConfirmWithQuorum(ctx, s.fetchKey, ref); err != nil {
+	} else if err := custodian.ConfirmWithQuorum(ctx, s.fetchKey, ref); err != nil {
 		return version, lookupError(err)
 	}
 	err := invalid("key %s: version %d does not exist or is not enabled: %s", key.Name, resolvedNumber,

@@ -13,14 +13,13 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/custodian"
 	"github.com/keycustodian/keycustodian/node/transit"
 )
 
 // instant is a host and a custodian that do no work, so that only the handler is measured.
 type instant struct {
 	transit.Host
-	custodian.Custodian
+	noCluster
 	key api.Key
 }
 

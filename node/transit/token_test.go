@@ -12,14 +12,13 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/dev/virtualtime"
-	"github.com/keycustodian/keycustodian/node/custodian"
 	"github.com/keycustodian/keycustodian/node/transit"
 )
 
 const permanent = "the permanent token"
 
 // onlyRandom is a custodian for tests that need one operation, and no cluster.
-type onlyRandom struct{ custodian.Custodian }
+type onlyRandom struct{ noCluster }
 
 func (onlyRandom) Random(_ context.Context, n int) ([]byte, error) { return make([]byte, n), nil }
 

@@ -2,7 +2,7 @@
 // cosign, the auto-unseal of Vault and OpenBao, hvac, Ansible and Terraform. Its API may change in any release.
 //
 // [New] returns a handler for a single client of the cluster, as used by the agent. [NewShared] returns a handler for
-// many clients, as used by a node. Both access keys through an [custodian.Custodian], their connection to the cluster.
+// many clients, as used by a node. Both access keys through a [custodian.Custodian], their connection to the cluster.
 //
 // Vault's mount path becomes the prefix of the key's name: /v1/db/encrypt/tables encrypts with the key db/tables.
 // A path works without being mounted, and unmounting deletes no keys. Encryption never creates a missing key.
@@ -22,7 +22,6 @@ import (
 
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/custodian"
-	"github.com/keycustodian/keycustodian/node/custodian/newest"
 )
 
 // MaxBody is the maximum size of a request body in bytes. A larger request is refused with status 413.
@@ -72,8 +71,8 @@ type server struct {
 	tokens         *store[tokens, token]
 	mounts         *store[mounts, mount]
 	keyCache       *keyCache
-	seen           *newest.Versions // nil in a node, whose state only advances
-	probe          probe            // caches the cluster's health
+	seen           *custodian.NewestVersions // nil in a node, whose state only advances
+	probe          probe                     // caches the cluster's health
 	refused        func(*http.Request, Refusal)
 	failures       failureLog
 }
@@ -83,7 +82,7 @@ func New(config Config) http.Handler {
 	return &server{
 		custodian: config.Custodian, permanentToken: config.Token, client: config.Client,
 		failures: failureLog{logger: config.Log}, keyCache: &keyCache{}, refused: config.Refused,
-		seen: newest.Of(config.Custodian),
+		seen: config.Custodian.SeenVersions(),
 		tokens: newStore[tokens](config.State, "vault-tokens.json",
 			"delete the file, which revokes all tokens except the permanent one"),
 		mounts: newStore[mounts](config.State, "vault-mounts.json",

@@ -15,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/cluster/batch"
 	"github.com/keycustodian/keycustodian/node/custodian"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/transit"
@@ -290,7 +291,7 @@ func TestRights(t *testing.T) {
 
 // rejected is a custodian whose identity the cluster does not accept.
 type rejected struct {
-	custodian.Custodian
+	noCluster
 	code api.Code
 }
 
@@ -415,4 +416,23 @@ func TestMounts(t *testing.T) {
 	if s.ServeHTTP(w, r); w.Code != 200 {
 		t.Errorf("with a namespace: %d %s", w.Code, w.Body)
 	}
+}
+
+// noError ends the test if there is an error.
+func noError(t testing.TB, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+// noCluster is the base of a custodian that implements only the calls of its test. It accepts no batches.
+type noCluster struct{ custodian.Custodian }
+
+func (noCluster) SeenVersions() *custodian.NewestVersions { return new(custodian.NewestVersions) }
+
+func (noCluster) HasCommandVersion(context.Context, uint64) (bool, error) { return true, nil }
+
+func (noCluster) UseBatch(context.Context, batch.Operation, []api.Item) (uint32, []api.Result, error) {
+	return 0, nil, nil
 }

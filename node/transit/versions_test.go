@@ -35,7 +35,7 @@ func (s *served) states(name string) string {
 // and one with ! is refused. An operator disables with -, and enables with +. It returns the last warnings.
 func (s *served) play(key, steps string) (warnings string) {
 	s.Helper()
-	operator := custodian.FromClient(s.cluster.Client()).(custodian.Manager)
+	operator := custodian.FromClient(s.cluster.Client())
 	path, name := "PUT db/keys/"+key, "db/"+key
 	s.must(path, "")
 	s.must(path+"/rotate", "")
@@ -100,52 +100,33 @@ func TestMinimumEnablesOnlyWhatItDisabled(t *testing.T) {
 }
 
 // interrupted is a custodian at which an operator disables each version just before the agent changes it.
-type interrupted struct {
-	custodian.Custodian
-	custodian.Marker
-}
+type interrupted struct{ custodian.Custodian }
 
 func (c interrupted) DisableMarked(ctx context.Context, key, mark string) (api.Key, error) {
 	if _, err := c.DisableKey(ctx, key); err != nil {
 		return api.Key{}, err
 	}
-	return c.Marker.DisableMarked(ctx, key, mark)
+	return c.Custodian.DisableMarked(ctx, key, mark)
 }
 
 func (c interrupted) EnableMarked(ctx context.Context, key, mark string) (api.Key, error) {
 	if _, err := c.DisableKey(ctx, key); err != nil {
 		return api.Key{}, err
 	}
-	return c.Marker.EnableMarked(ctx, key, mark)
+	return c.Custodian.EnableMarked(ctx, key, mark)
 }
 
 func TestAnOperatorWinsDuringAChangeOfTheMinimum(t *testing.T) {
 	t.Parallel()
 	s := serve(t)
 	backend := custodian.Recorded(custodian.FromClient(s.cluster.Client()), func(custodian.Use) {})
-	late := s.another(interrupted{backend, backend.(custodian.Marker)})
+	late := s.another(interrupted{backend})
 	for key, by := range map[string][2]*served{"raising": {late, s}, "lowering": {s, late}} {
 		by[0].play(key, "2")
 		by[1].must("PUT db/keys/"+key+"/config", object("min_decryption_version", 1))
 		if got := s.states("db/" + key); got != "disabled, enabled, enabled" {
 			t.Errorf("during %s: %s", key, got)
 		}
-	}
-}
-
-func TestWithoutMarksTheMinimumOnlyRises(t *testing.T) {
-	t.Parallel()
-	s := serve(t)
-	backend := custodian.FromClient(s.cluster.Client())
-	manager := backend.(custodian.Manager)
-	withoutMarks := struct {
-		custodian.Custodian
-		custodian.Manager
-	}{backend, manager}
-	s.another(withoutMarks).play("program", "3 !1 3")
-	s.must("PUT db/keys/program/config", object("min_decryption_version", 1)) // with marks
-	if got := s.states("db/program"); got != "disabled, disabled, enabled" {
-		t.Errorf("with a program without marks: %s", got)
 	}
 }
 

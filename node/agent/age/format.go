@@ -5,7 +5,7 @@ import (
 
 	"filippo.io/age/plugin"
 
-	"github.com/keycustodian/keycustodian/node/custodian/keyname"
+	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
 // PluginName is the NAME in age-plugin-NAME, the program that age runs for keycustodian identities.
@@ -26,7 +26,7 @@ func ParseIdentity(data []byte) (key string, err error) {
 		return "", errors.New("age: the identity was created for another version of the plugin: " +
 			"create the identity again with age-plugin-keycustodian KEY")
 	}
-	if key = string(data[1:]); !keyname.Valid(key) {
+	if key = string(data[1:]); !custodian.IsKeyName(key) {
 		return "", errors.New("age: invalid identity: it does not contain a valid key name; " +
 			"create the identity again with age-plugin-keycustodian KEY")
 	}

@@ -28,7 +28,6 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/custodian"
-	"github.com/keycustodian/keycustodian/node/custodian/keyname"
 )
 
 // timeout limits the time to connect and, separately, the time to unwrap a file key. Waiting for
@@ -120,7 +119,7 @@ func (i *Identity) unwrap(tagged []stanza) ([]byte, error) {
 // Recipient returns the recipient to which new files should be encrypted, which is that of the key's
 // newest version. It returns an error if that version is not usable.
 func (i *Identity) Recipient(ctx context.Context) (*tag.Recipient, error) {
-	if !keyname.Valid(i.Key) {
+	if !custodian.IsKeyName(i.Key) {
 		return nil, fmt.Errorf("age: invalid key name %.140q: specify the name without a version, "+
 			"because one identity decrypts files for all versions", i.Key)
 	}

@@ -32,9 +32,8 @@ type storedChain struct {
 // fetchChains adds the chains of key's enabled versions to chains, from the cache where possible. A chain that
 // cannot be parsed is reported, but does not cause an error.
 func (t *token) fetchChains(ctx context.Context, key api.Key, chains map[string]storedChain) error {
-	certifier, storesChains := t.config.Custodian.(custodian.Certifier)
 	for _, v := range key.Versions {
-		if !storesChains || v.Certificate == nil || v.State != api.VersionEnabled {
+		if v.Certificate == nil || v.State != api.VersionEnabled {
 			continue
 		}
 		ref := custodian.Ref(key.Name, v.Number)
@@ -45,7 +44,7 @@ func (t *token) fetchChains(ctx context.Context, key api.Key, chains map[string]
 			chains[ref] = cached
 			continue
 		}
-		der, err := certifier.Certificate(ctx, ref)
+		der, err := t.config.Custodian.Certificate(ctx, ref)
 		if errors.Is(err, &api.Error{Code: api.CodeNotFound}) { // the chain was removed after the key was listed
 			continue
 		}
@@ -77,13 +76,8 @@ var changeReturnValues = map[api.Code]returnValue{
 // setChain replaces the chain of the version ref, or removes it if chain is nil. Whether or not the request
 // succeeds, it invalidates the token's cached lists of objects.
 func (a *application) setChain(ctx context.Context, ref string, chain certs.Chain) error {
-	certifier, ok := a.config.Custodian.(custodian.Certifier)
-	if !ok {
-		return refuse(ckrActionProhibited,
-			"this token cannot store certificates: put them in the agent's certificate directory")
-	}
 	defer a.token.invalidateCache()
-	_, err := certifier.SetCertificate(ctx, ref, chain.DER())
+	_, err := a.config.Custodian.SetCertificate(ctx, ref, chain.DER())
 	return mapClusterError(err, changeReturnValues)
 }
 

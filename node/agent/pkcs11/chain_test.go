@@ -64,7 +64,7 @@ func TestAProgramKeepsAnEntry(t *testing.T) {
 		id, alias, isCertificate := attribute{ckaID, []byte("mine")}, attribute{ckaLabel, []byte("mine")}, attribute{ckaClass, number(ckoCertificate)}
 		chainIs := func(want ...[]byte) {
 			t.Helper()
-			chain, _ := backend.(custodian.Certifier).Certificate(t.Context(), string(name))
+			chain, _ := backend.Certificate(t.Context(), string(name))
 			if !bytes.Equal(bytes.Join(chain, nil), bytes.Join(want, nil)) || len(c.find(session, isCertificate)) != len(want) {
 				t.Fatalf("%d certificates, want %d, or they are others", len(chain), len(want))
 			}
@@ -138,7 +138,7 @@ func TestARenewedIssuerReplacesTheOlderOne(t *testing.T) {
 			return der
 		}
 		older, renewed := issue("ca", caPublic, 2), issue("ca", caPublic, 900)
-		certifier, want := backend.(custodian.Certifier), map[string][][]byte{}
+		want := map[string][][]byte{}
 		for name, issuer := range map[string][]byte{"foreign": older, "mail": renewed, "www": renewed} {
 			key, err := backend.CreateKey(t.Context(), api.KeyCreateRequest{Name: name, Type: "ecdsa-p256"})
 			if err != nil {
@@ -146,14 +146,14 @@ func TestARenewedIssuerReplacesTheOlderOne(t *testing.T) {
 			}
 			public, _ := x509.ParsePKIXPublicKey(key.Versions[0].Public)
 			want[name] = [][]byte{issue(name, public, 100), issuer}
-			if _, err := certifier.SetCertificate(t.Context(), name, [][]byte{want[name][0], older}); err != nil {
+			if _, err := backend.SetCertificate(t.Context(), name, [][]byte{want[name][0], older}); err != nil {
 				t.Fatal(err)
 			}
 			if name == "www" { // a key's own certificate is taken even if it ends sooner
 				want[name][0] = issue(name, public, 50)
 			}
 		}
-		c, session := connect(t, serverOf(t, Config{Custodian: withForeignKey{backend, certifier}}), 2)
+		c, session := connect(t, serverOf(t, Config{Custodian: withForeignKey{backend}}), 2)
 		for i, der := range [][]byte{want["www"][0], renewed, renewed} {
 			if value := c.write(session, der); value != ckrOK {
 				t.Fatal(i, value)
@@ -163,7 +163,7 @@ func TestARenewedIssuerReplacesTheOlderOne(t *testing.T) {
 			t.Errorf("an older certificate: %v", value)
 		}
 		for name, want := range want {
-			if chain, err := certifier.Certificate(t.Context(), name); !slices.EqualFunc(chain, want, bytes.Equal) {
+			if chain, err := backend.Certificate(t.Context(), name); !slices.EqualFunc(chain, want, bytes.Equal) {
 				t.Errorf("%s has another chain: %v", name, err)
 			}
 		}
@@ -171,14 +171,11 @@ func TestARenewedIssuerReplacesTheOlderOne(t *testing.T) {
 }
 
 // withForeignKey lacks the right to manage the key "foreign".
-type withForeignKey struct {
-	custodian.Custodian
-	custodian.Certifier
-}
+type withForeignKey struct{ custodian.Custodian }
 
 func (w withForeignKey) SetCertificate(ctx context.Context, ref string, chain [][]byte) (api.Key, error) {
 	if ref == "foreign@1" {
 		return api.Key{}, &api.Error{Code: api.CodeForbidden}
 	}
-	return w.Certifier.SetCertificate(ctx, ref, chain)
+	return w.Custodian.SetCertificate(ctx, ref, chain)
 }

@@ -10,7 +10,6 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/internal/keys/publickey"
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
 // maxCiphertext is the longest ciphertext that a cluster decrypts in one call, in bytes.
@@ -48,7 +47,7 @@ var decryptReturnValues = map[api.Code]returnValue{
 }
 
 // decrypt has the cluster decrypt the buffered ciphertext with AES-GCM, RSA-OAEP or PKCS #1 v1.5.
-func (d *decryption) decrypt(ctx context.Context, custodian custodian.Custodian) ([]byte, error) {
+func (d *decryption) decrypt(ctx context.Context, custodian Custodian) ([]byte, error) {
 	if d.mechanism.kind == ckmAESGCM {
 		plain, err := custodian.Decrypt(ctx, d.key.ref, slices.Concat(d.mechanism.nonce, d.data), d.mechanism.aad)
 		return plain, mapClusterError(err, decryptReturnValues)
@@ -69,7 +68,7 @@ func (d *decryption) decrypt(ctx context.Context, custodian custodian.Custodian)
 }
 
 // deriveSharedSecret has the cluster perform ECDH between key and the peer's public point in m.
-func deriveSharedSecret(ctx context.Context, custodian custodian.Custodian, m mechanism, key *object) ([]byte, error) {
+func deriveSharedSecret(ctx context.Context, custodian Custodian, m mechanism, key *object) ([]byte, error) {
 	own, ok := key.public.(*ecdsa.PublicKey)
 	if !ok {
 		return nil, ckrKeyTypeInconsistent

@@ -151,7 +151,8 @@ func requestedUsage(kind keyType, private template) []api.Verb {
 
 // validateIDAndLabel validates the CKA_ID and CKA_LABEL that a program has chosen. Either may be empty.
 func validateIDAndLabel(id, label []byte) error {
-	if name, version, err := custodian.ParseRef(string(id)); err == nil && version != 0 && custodian.IsKeyName(name) {
+	name, version, err := custodian.ParseRef(string(id))
+	if err == nil && version != 0 && custodian.IsLowerCaseKeyName(name) {
 		return refuse(ckrAttributeValueInvalid,
 			"CKA_ID %q could conflict with another key's ID: it must not have the form NAME@VERSION", id)
 	}
@@ -177,7 +178,7 @@ func (c *Config) nameFor(id, label []byte) (string, error) {
 		name += "id-" + hex.EncodeToString(id)
 	case len(label) == 0:
 		name += "unnamed-" + strings.ToLower(rand.Text()[:26])
-	case custodian.IsKeyName(string(label)):
+	case custodian.IsLowerCaseKeyName(string(label)):
 		name += string(label)
 	default:
 		sum := sha256.Sum256(label)

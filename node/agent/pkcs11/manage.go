@@ -12,7 +12,6 @@ package pkcs11
 
 import (
 	"bytes"
-	"context"
 	"encoding/hex"
 	"maps"
 	"strings"
@@ -23,22 +22,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
-// manager is the part of an [custodian.Manager] that a token uses.
-type manager interface {
-	DeleteKey(ctx context.Context, name string) (api.Key, error)
-	LabelKey(ctx context.Context, name string, labels map[string]string) (api.Key, error)
-}
-
 // changeKey calls change to modify o's key in the cluster, and then invalidates the token's cached
-// object lists, even if change failed. It returns an error if the custodian is not a manager.
-func (a *application) changeKey(x *exchange, o *object, change func(manager) (api.Key, error)) error {
-	m, ok := a.config.Custodian.(manager)
-	if !ok {
-		return refuse(ckrActionProhibited, "this token cannot change or delete keys: use nodectl key")
-	}
+// object lists, even if change failed.
+func (a *application) changeKey(x *exchange, o *object, change func() (api.Key, error)) error {
 	x.markForReport(o.ref)
 	defer a.token.invalidateCache()
-	_, err := change(m)
+	_, err := change()
 	return mapClusterError(err, changeReturnValues)
 }
 
@@ -53,7 +42,7 @@ func (a *application) deleteKey(x *exchange, o *object) error {
 		return refuse(ckrActionProhibited, "this token is configured not to delete keys: %s",
 			hints.For(cause.KeysKept, o.ref))
 	}
-	return a.changeKey(x, o, func(m manager) (api.Key, error) { return m.DeleteKey(x, o.ref) })
+	return a.changeKey(x, o, func() (api.Key, error) { return a.config.Custodian.DeleteKey(x, o.ref) })
 }
 
 // rename implements C_SetAttributeValue, which can change only the CKA_ID and CKA_LABEL of a key's
@@ -101,7 +90,7 @@ func (a *application) storeIDAndLabel(x *exchange, o *object, changes map[string
 	if err := validateIDAndLabel(id, []byte(changes[storedCKALabel])); err != nil {
 		return err
 	}
-	return a.changeKey(x, o, func(m manager) (api.Key, error) {
+	return a.changeKey(x, o, func() (api.Key, error) {
 		key, err := a.config.Custodian.Key(x, o.labels.keyName)
 		if err != nil {
 			return key, err
@@ -113,7 +102,7 @@ func (a *application) storeIDAndLabel(x *exchange, o *object, changes map[string
 		merged := map[string]string{}
 		maps.Copy(merged, key.Labels)
 		maps.Copy(merged, changes)
-		if key, err = m.LabelKey(x, key.Name, merged); err != nil {
+		if key, err = a.config.Custodian.LabelKey(x, key.Name, merged); err != nil {
 			return key, err
 		}
 		a.token.registerKey(key) // existing handles now show the new attributes

@@ -16,30 +16,49 @@
 // Some programs list all private keys and compare them with a URI themselves. For these, a search by class
 // alone returns each older version a second time, under the label that it had before the rotation.
 //
-// The token also contains the certificates of its keys. If the custodian implements [custodian.Certifier] and
-// [custodian.Manager], programs can store and remove certificates, change a key's ID and label, and delete a
-// key, subject to the usual waiting period.
+// The token also contains the certificates of its keys. Programs can store and remove certificates, change a
+// key's ID and label, and delete a key, subject to the usual waiting period.
 //
 // There is no PIN. Any program that can connect may use the keys.
 package pkcs11
 
 import (
 	"context"
+	"crypto"
 	"errors"
 	"io"
+	"iter"
 	"sync"
 	"time"
 
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
 // maxRequests limits the concurrent requests of one connection. Further requests wait until one completes.
 const maxRequests = 64
 
+// Custodian is the part of [custodian.Custodian] that a token uses. A relay implements it by calling the agent.
+type Custodian interface {
+	Keys(ctx context.Context, prefix string) iter.Seq2[api.Key, error]
+	Key(ctx context.Context, name string) (api.Key, error)
+	CreateKey(ctx context.Context, spec api.KeyCreateRequest) (api.Key, error)
+	DeleteKey(ctx context.Context, name string) (api.Key, error)
+	LabelKey(ctx context.Context, name string, labels map[string]string) (api.Key, error)
+	Certificate(ctx context.Context, key string) ([][]byte, error)
+	SetCertificate(ctx context.Context, key string, chain [][]byte) (api.Key, error)
+	Sign(ctx context.Context, key string, digest []byte, options crypto.SignerOpts) ([]byte, error)
+	DecryptRSA(ctx context.Context, key string, ciphertext []byte, options crypto.DecrypterOpts) ([]byte, error)
+	Decrypt(ctx context.Context, key string, ciphertext, additional []byte) ([]byte, error)
+	Derive(ctx context.Context, key string, peer []byte) ([]byte, error)
+	Random(ctx context.Context, n int) ([]byte, error)
+	SeenVersions() *custodian.NewestVersions
+}
+
 // Config configures a [Server] and selects the keys of its token.
 type Config struct {
 	// Custodian lists the keys and performs the operations with them. It is required.
-	Custodian custodian.Custodian
+	Custodian Custodian
 	// Cluster is the cluster's ID, or any text that distinguishes the tokens of several
 	// clusters. The token's serial number is derived from Cluster and Prefix. Programs store that
 	// number, so pass the same text in a new cluster.

@@ -66,7 +66,8 @@ type rig struct {
 // begin starts a cluster of one node, and serves its keys as an agent does.
 func begin(t *testing.T, config pkcs11.Config) *rig {
 	t.Helper()
-	r := &rig{T: t, custodian: config.Custodian}
+	r := &rig{T: t}
+	r.custodian, _ = config.Custodian.(custodian.Custodian)
 	if r.custodian == nil {
 		r.custodian = custodian.FromClient(nodetest.Start(t, 1).Client())
 	}

@@ -592,3 +592,13 @@ func TestDigestInfo(t *testing.T) {
 		}
 	}
 }
+
+// noError ends the test if there is an error.
+func noError(t testing.TB, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+func (*fake) SeenVersions() *custodian.NewestVersions { return new(custodian.NewestVersions) }

@@ -118,10 +118,6 @@ func anyVersionHas(key api.Key, wanted attribute, states ...string) bool {
 // releaseAttribute removes a CKA_ID or CKA_LABEL from key. It overwrites the cluster label that stores the value
 // instead of deleting it, because a relay (a process that forwards calls to the agent) cannot delete labels.
 func (t *token) releaseAttribute(ctx context.Context, key api.Key, held attribute) error {
-	m, ok := t.config.Custodian.(manager)
-	if !ok {
-		return &api.Error{Code: api.CodeForbidden, Message: "this token cannot change keys: choose another ID or label"}
-	}
 	labels := map[string]string{}
 	maps.Copy(labels, key.Labels)
 	switch {
@@ -133,6 +129,6 @@ func (t *token) releaseAttribute(ctx context.Context, key api.Key, held attribut
 	default:
 		labels[storedCKALabel] = ""
 	}
-	_, err := m.LabelKey(ctx, key.Name, labels)
+	_, err := t.config.Custodian.LabelKey(ctx, key.Name, labels)
 	return err
 }

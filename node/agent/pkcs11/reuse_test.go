@@ -9,7 +9,6 @@ import (
 
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/custodian"
-	"github.com/keycustodian/keycustodian/node/custodian/agenttest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -60,9 +59,9 @@ func TestReuseAfterADeletion(t *testing.T) {
 				newest = c.expectPair(session, ckrOK, row.chosen...)
 				c.expectPair(session, ckrAttributeValueInvalid, row.chosen...)
 				_, err := cluster.KeyUndelete(t.Context(), api.KeyRequest{Key: name})
-				agenttest.Must(t, err)
+				noError(t, err)
 				_, err = cluster.KeyEnable(t.Context(), api.KeyRequest{Key: name})
-				agenttest.Must(t, err)
+				noError(t, err)
 				for _, wanted := range row.chosen {
 					if c.one(session, private, wanted) != newest {
 						t.Errorf("%x does not find the successor of %s", wanted, name)
@@ -90,7 +89,7 @@ func TestAnIDBelongsToOneKey(t *testing.T) {
 			t.Errorf("to set the ID of another key: %v", value)
 		}
 		_, err := cluster.KeyDisable(t.Context(), api.KeyRequest{Key: "id-01"})
-		agenttest.Must(t, err)
+		noError(t, err)
 		c.expectPair(session, ckrAttributeValueInvalid, two)
 
 		own := attribute{ckaLabel, []byte("y")}
@@ -104,10 +103,7 @@ func TestAnIDBelongsToOneKey(t *testing.T) {
 }
 
 // withoutManage is refused as a client is that lacks the verb manage.
-type withoutManage struct {
-	custodian.Custodian
-	manager
-}
+type withoutManage struct{ custodian.Custodian }
 
 func (withoutManage) LabelKey(context.Context, string, map[string]string) (api.Key, error) {
 	return api.Key{}, &api.Error{Code: api.CodeNotAllowed}
@@ -116,7 +112,6 @@ func (withoutManage) LabelKey(context.Context, string, map[string]string) (api.K
 // interrupted calls before ahead of each list and creation, and loses the answer to a creation that succeeds.
 type interrupted struct {
 	custodian.Custodian
-	manager
 	before func()
 }
 
@@ -139,7 +134,7 @@ func TestRequestsForAReusedIDMakeOneKey(t *testing.T) {
 		custodian, id := custodian.FromClient(nodetest.Start(t, 1).Client()), attribute{ckaID, []byte{1}}
 		other, otherSession := connect(t, serverOf(t, Config{Custodian: custodian}), 2)
 		made, left := other.expectPair(otherSession, ckrOK, id), 0
-		c, session := connect(t, serverOf(t, Config{Custodian: interrupted{custodian, custodian.(manager), func() {
+		c, session := connect(t, serverOf(t, Config{Custodian: interrupted{custodian, func() {
 			if left--; left == 0 {
 				made, _ = other.pair(otherSession, id)
 			}

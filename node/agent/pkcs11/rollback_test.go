@@ -13,7 +13,6 @@ import (
 	"github.com/keycustodian/keycustodian/internal/pki/certs"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/custodian"
-	"github.com/keycustodian/keycustodian/node/custodian/agenttest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -21,9 +20,8 @@ func TestARefusalRestoresTheRemovedChain(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		backend := custodian.FromClient(nodetest.Start(t, 1).Client())
-		certifier := backend.(custodian.Certifier)
 		key, err := backend.CreateKey(t.Context(), api.KeyCreateRequest{Name: "www", Type: "ecdsa-p256"})
-		agenttest.Must(t, err)
+		noError(t, err)
 		own, issuer := certificatesFor(t, key.Versions[0].Public)
 		renewed, _ := certificatesFor(t, key.Versions[0].Public)
 		for name, test := range map[string]struct {
@@ -32,11 +30,11 @@ func TestARefusalRestoresTheRemovedChain(t *testing.T) {
 		}{
 			"at once":    {func() {}, [][]byte{own, issuer}},
 			"much later": {func() { virtualtime.Sleep(2 * rollbackTTL) }, nil},
-			"replaced": {func() { certifier.SetCertificate(t.Context(), "www", [][]byte{renewed}) },
+			"replaced": {func() { backend.SetCertificate(t.Context(), "www", [][]byte{renewed}) },
 				[][]byte{renewed}},
 		} {
-			_, err := certifier.SetCertificate(t.Context(), "www", [][]byte{own, issuer})
-			agenttest.Must(t, err)
+			_, err := backend.SetCertificate(t.Context(), "www", [][]byte{own, issuer})
+			noError(t, err)
 			c, session := connect(t, serverOf(t, Config{Custodian: backend}), 2)
 			destroyed := c.destroy(session, c.one(session, attribute{ckaValue, own}))
 			test.meanwhile()
@@ -44,14 +42,14 @@ func TestARefusalRestoresTheRemovedChain(t *testing.T) {
 			if destroyed != ckrOK || written != ckrAttributeValueInvalid {
 				t.Fatal(name, destroyed, written)
 			}
-			if got, err := certifier.Certificate(t.Context(), "www"); !slices.EqualFunc(got, test.want, bytes.Equal) {
+			if got, err := backend.Certificate(t.Context(), "www"); !slices.EqualFunc(got, test.want, bytes.Equal) {
 				t.Errorf("%s: unexpected chain of %d certificates: %v", name, len(got), err)
 			}
 		}
 
 		// To overwrite an entry, Java destroys its certificate and its key, and then writes the new objects.
-		_, err = certifier.SetCertificate(t.Context(), "www", [][]byte{own})
-		agenttest.Must(t, err)
+		_, err = backend.SetCertificate(t.Context(), "www", [][]byte{own})
+		noError(t, err)
 		var log strings.Builder
 		report := func(_, _ string, err error) { fmt.Fprintln(&log, err) }
 		c, session := connect(t, serverOf(t, Config{Custodian: backend, Report: report}), 2)
@@ -70,18 +68,18 @@ func TestRollbackAfterOtherFailures(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		backend := custodian.FromClient(nodetest.Start(t, 1).Client())
 		key, err := backend.CreateKey(t.Context(), api.KeyCreateRequest{Name: "www", Type: "ecdsa-p256"})
-		agenttest.Must(t, err)
+		noError(t, err)
 		own, _ := certificatesFor(t, key.Versions[0].Public)
 		chain, err := certs.ParseChain(key.Versions[0].Public, [][]byte{own})
-		agenttest.Must(t, err)
+		noError(t, err)
 		a := &application{Server: serverOf(t, Config{Custodian: backend})}
 		remove := func() {
-			agenttest.Must(t, a.setChain(t.Context(), "www@1", nil))
+			noError(t, a.setChain(t.Context(), "www@1", nil))
 			a.recordRemoval("www@1", chain)
 		}
 		failCall := func(ctx context.Context, number uint32, scenario string) {
 			calls[number].handler(a, &exchange{Context: ctx}) // fails, because it has no session
-			if _, err := backend.(custodian.Certifier).Certificate(t.Context(), "www"); err != nil {
+			if _, err := backend.Certificate(t.Context(), "www"); err != nil {
 				t.Errorf("%s: the chain was not restored: %v", scenario, err)
 			}
 		}

@@ -15,7 +15,7 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/custodian/newest"
+	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
 // rotating is a custodian whose key www has a version for each of its private keys.
@@ -162,10 +162,10 @@ func TestUsesOfAPublicKey(t *testing.T) {
 // observed is a custodian that another protocol of the agent shares.
 type observed struct {
 	*rotating
-	seen newest.Versions
+	seen custodian.NewestVersions
 }
 
-func (o *observed) SeenVersions() *newest.Versions { return &o.seen }
+func (o *observed) SeenVersions() *custodian.NewestVersions { return &o.seen }
 
 func TestASearchFindsTheVersionThatTheAgentHasShown(t *testing.T) {
 	t.Parallel()

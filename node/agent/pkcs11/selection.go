@@ -16,7 +16,6 @@ import (
 
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/custodian"
-	"github.com/keycustodian/keycustodian/node/custodian/keyname"
 )
 
 // smallTokenLimit is the maximum number of keys in a small token.
@@ -81,7 +80,7 @@ func (t *token) lookUpKeys(ctx context.Context, sel selection) ([]api.Key, error
 	var byName, byLabel []api.Key
 	var nameErr, labelErr error
 	name, _, err := custodian.ParseRef(sel.value)
-	if err == nil && keyname.Valid(name) && strings.HasPrefix(name, config.Prefix) {
+	if err == nil && custodian.IsKeyName(name) && strings.HasPrefix(name, config.Prefix) {
 		// A name sorts before all other names that have it as a prefix, so one result is enough.
 		byName, nameErr = t.fetchKeys(ctx, name, custodian.Narrowing{Limit: 1})
 		byName = slices.DeleteFunc(byName, func(key api.Key) bool { return key.Name != name })

@@ -13,7 +13,6 @@ import (
 	"math/big"
 
 	"github.com/keycustodian/keycustodian/internal/pki/tobesigned"
-	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
 // maxDigest limits the input of a mechanism that does not hash. It exceeds the size in bytes of every supported
@@ -118,7 +117,7 @@ func signatureSize(public crypto.PublicKey) int {
 func fieldSize(public *ecdsa.PublicKey) int { return (public.Curve.Params().BitSize + 7) / 8 }
 
 // sign requests the signature from the cluster, and returns it in the format of PKCS #11.
-func (s *signing) sign(ctx context.Context, custodian custodian.Custodian) ([]byte, error) {
+func (s *signing) sign(ctx context.Context, custodian Custodian) ([]byte, error) {
 	digest, options, err := s.digest()
 	if err != nil {
 		return nil, err

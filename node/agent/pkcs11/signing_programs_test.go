@@ -19,7 +19,6 @@ import (
 	"github.com/keycustodian/keycustodian/node/agent/pkcs11"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/custodian"
-	"github.com/keycustodian/keycustodian/node/custodian/agenttest"
 )
 
 // issue returns a code signing certificate from ca for the newest version of key.
@@ -32,14 +31,14 @@ func (r *rig) issue(ca, key api.Key, days int) []byte {
 	}
 	der, err := x509.CreateCertificate(rand.Reader, template, &x509.Certificate{Subject: pkix.Name{CommonName: ca.Name}},
 		publicOf(r.T, key, key.Newest), signer{r, ca.Name, publicOf(r.T, ca, 1)})
-	agenttest.Must(r.T, err)
+	r.noError(err)
 	return der
 }
 
 func (r *rig) setChain(ref string, chain ...[]byte) {
 	r.Helper()
-	_, err := r.custodian.(custodian.Certifier).SetCertificate(r.Context(), ref, chain)
-	agenttest.Must(r.T, err)
+	_, err := r.custodian.SetCertificate(r.Context(), ref, chain)
+	r.noError(err)
 }
 
 func TestOsslsigncodeAfterARotation(t *testing.T) {
@@ -73,7 +72,7 @@ func TestOsslsigncodeAfterARotation(t *testing.T) {
 		sign(byLabel, "Succeeded")
 
 		key, err := r.custodian.RotateKey(t.Context(), spec.Name)
-		agenttest.Must(t, err)
+		r.noError(err)
 		sign(byLabel, "Key function not permitted")
 		sign("pkcs11:id="+spec.Name+"%401", "Succeeded")
 
@@ -100,14 +99,14 @@ func TestKeytoolKeepsTheChain(t *testing.T) {
 	ca := r.create(api.KeyCreateRequest{Name: "ca", Type: "ecdsa-p256"})
 	key := r.create(api.KeyCreateRequest{Name: "app/release", Type: "ecdsa-p256"})
 	root := r.issue(ca, ca, 900)
-	agenttest.Must(t, os.WriteFile(filepath.Join(dir, "root.crt"), root, 0o600))
+	r.noError(os.WriteFile(filepath.Join(dir, "root.crt"), root, 0o600))
 	r.setChain(key.Name, r.issue(ca, key, 30), root)
 	renewed := [][]byte{r.issue(ca, key, 60), root}
 	r.write("chain.pem", string(certs.EncodePEM(renewed)))
 	r.write("java.cfg", "name = keycustodian\nlibrary = "+module+
 		"\nattributes(generate, CKO_PRIVATE_KEY, *) = { CKA_TOKEN = true\nCKA_DECRYPT = true }\n")
 	_, err := r.custodian.RotateKey(t.Context(), key.Name) // the alias stays with version 1
-	agenttest.Must(t, err)
+	r.noError(err)
 
 	const store = "-keystore NONE -storetype PKCS11 -storepass none -addprovider SunPKCS11 -providerArg java.cfg "
 	for _, step := range []struct{ arguments, refusal string }{
@@ -120,7 +119,7 @@ func TestKeytoolKeepsTheChain(t *testing.T) {
 		if (err == nil) != (step.refusal == "") || !strings.Contains(out, step.refusal) {
 			t.Errorf("%s: %v\n%s", step.arguments, err, out)
 		}
-		chain, err := r.custodian.(custodian.Certifier).Certificate(t.Context(), "app/release@1")
+		chain, err := r.custodian.Certificate(t.Context(), "app/release@1")
 		if !slices.EqualFunc(chain, renewed, bytes.Equal) {
 			t.Errorf("after %s the key does not have the renewed chain: %v", step.arguments, err)
 		}
@@ -165,5 +164,13 @@ func TestEngineReportsTheFirstFailure(t *testing.T) {
 				t.Errorf("%s: want %q: %v\n%s", operation, want, err, out)
 			}
 		}
+	}
+}
+
+// noError ends the test if there is an error.
+func (r *rig) noError(err error) {
+	r.Helper()
+	if err != nil {
+		r.Fatal(err)
 	}
 }

@@ -11,8 +11,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/custodian/newest"
-	"github.com/keycustodian/keycustodian/node/custodian/unusable"
+	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
 // listTTL is how long a list of objects is cached, because programs search many times in a row. A list that was
@@ -30,7 +29,7 @@ const maxCachedLists = 1000
 // for a large token (more than smallTokenLimit keys), which uses the narrower selections where it can.
 type token struct {
 	config Config
-	seen   *newest.Versions // a rotation that the agent has seen makes the cached lists stale
+	seen   *custodian.NewestVersions // a rotation that the agent has seen makes the cached lists stale
 
 	mu            sync.Mutex
 	lists         map[selection]*cachedList
@@ -63,7 +62,7 @@ type cachedList struct {
 func newToken(config Config) *token {
 	return &token{
 		config: config, lists: map[selection]*cachedList{}, chains: map[string]storedChain{},
-		handles: map[string]uint64{}, objects: map[uint64]*object{}, seen: newest.Of(config.Custodian),
+		handles: map[string]uint64{}, objects: map[uint64]*object{}, seen: config.Custodian.SeenVersions(),
 	}
 }
 
@@ -101,7 +100,7 @@ func (t *token) confirmMissing(ctx context.Context, wanted template) error {
 	if slices.ContainsFunc(list.objects, func(o *object) bool { return o.matches(template{{ckaLabel, label}}) }) {
 		return nil // the key exists, but another attribute did not match
 	}
-	err = unusable.ConfirmWithQuorum(ctx, t.config.Custodian.Key, string(label))
+	err = custodian.ConfirmWithQuorum(ctx, t.config.Custodian.Key, string(label))
 	return mapClusterError(err, nil /* overrides */)
 }
 

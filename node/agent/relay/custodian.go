@@ -1,6 +1,6 @@
 package relay
 
-// This file implements custodian.Custodian for a relay, the process that holds a program's PKCS #11 sessions. Calls are
+// This file implements pkcs11.Custodian for a relay, the process that holds a program's PKCS #11 sessions. Calls are
 // forwarded to the agent (nodectl agent), the process that is connected to the cluster. The agent begins each
 // connection with a greeting that identifies the cluster.
 
@@ -15,8 +15,6 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/custodian"
 )
-
-var _ custodian.Custodian = (*Client)(nil)
 
 // Identity returns the cluster ID and the key name prefix from the agent's most recent greeting. It connects to the
 // agent only if no greeting has been received yet.
@@ -83,7 +81,7 @@ func isOutage(err error) bool {
 		(apiErr.Code == api.CodeUnavailable || apiErr.Code == api.CodeTimeout || apiErr.Code.Exit() == api.ExitRetry)
 }
 
-// Keys implements custodian.Custodian.
+// Keys implements pkcs11.Custodian.
 func (c *Client) Keys(ctx context.Context, prefix string) iter.Seq2[api.Key, error] {
 	return func(yield func(api.Key, error) bool) {
 		// ctx may carry a filter, which a custodian is free to ignore because the caller checks each key again.
@@ -115,12 +113,12 @@ func (c *Client) Certificates(ctx context.Context) (all [][]byte, err error) {
 	return all, err
 }
 
-// Key implements custodian.Custodian.
+// Key implements pkcs11.Custodian.
 func (c *Client) Key(ctx context.Context, name string) (api.Key, error) {
 	return c.requestKey(ctx, request{Method: methodKey, Key: name})
 }
 
-// CreateKey implements custodian.Custodian. If the agent exits during the call, the outcome is unknown and the error
+// CreateKey implements pkcs11.Custodian. If the agent exits during the call, the outcome is unknown and the error
 // has the code api.CodeTimeout.
 func (c *Client) CreateKey(ctx context.Context, spec api.KeyCreateRequest) (api.Key, error) {
 	return c.requestChange(ctx, request{Method: methodCreate, Create: &spec})
@@ -136,19 +134,7 @@ func (c *Client) requestChange(ctx context.Context, r request) (api.Key, error) 
 	return c.requestKey(ctx, r)
 }
 
-// RotateKey always fails, because PKCS #11 has no function for rotating a key.
-func (c *Client) RotateKey(context.Context, string) (api.Key, error) {
-	return api.Key{}, &api.Error{Code: api.CodeUnsupported,
-		Message: "the PKCS #11 relay does not support key rotation: use nodectl key rotate"}
-}
-
-// Encrypt always fails, because the PKCS #11 token does not encrypt through the agent.
-func (c *Client) Encrypt(context.Context, string, []byte, []byte) (api.EncryptResponse, error) {
-	return api.EncryptResponse{}, &api.Error{Code: api.CodeUnsupported,
-		Message: "the PKCS #11 relay does not support this encryption request: use nodectl key encrypt"}
-}
-
-// Sign implements custodian.Custodian.
+// Sign implements pkcs11.Custodian.
 func (c *Client) Sign(ctx context.Context, key string, digest []byte, options crypto.SignerOpts) ([]byte, error) {
 	s, err := schemeOf(options)
 	if err != nil {
@@ -157,7 +143,7 @@ func (c *Client) Sign(ctx context.Context, key string, digest []byte, options cr
 	return c.requestData(ctx, request{Method: methodSign, Key: key, Data: digest, Scheme: s})
 }
 
-// DecryptRSA implements custodian.Custodian.
+// DecryptRSA implements pkcs11.Custodian.
 func (c *Client) DecryptRSA(
 	ctx context.Context, key string, ciphertext []byte, options crypto.DecrypterOpts,
 ) ([]byte, error) {
@@ -168,20 +154,23 @@ func (c *Client) DecryptRSA(
 	return c.requestData(ctx, request{Method: methodDecryptRSA, Key: key, Data: ciphertext, Scheme: s})
 }
 
-// Decrypt implements custodian.Custodian.
+// Decrypt implements pkcs11.Custodian.
 func (c *Client) Decrypt(ctx context.Context, key string, ciphertext, additional []byte) ([]byte, error) {
 	return c.requestData(ctx, request{Method: methodDecrypt, Key: key, Data: ciphertext, Additional: additional})
 }
 
-// Derive implements custodian.Custodian.
+// Derive implements pkcs11.Custodian.
 func (c *Client) Derive(ctx context.Context, key string, peer []byte) ([]byte, error) {
 	return c.requestData(ctx, request{Method: methodDerive, Key: key, Data: peer})
 }
 
-// Random implements custodian.Custodian.
+// Random implements pkcs11.Custodian.
 func (c *Client) Random(ctx context.Context, n int) ([]byte, error) {
 	return c.requestData(ctx, request{Method: methodRandom, Count: n})
 }
+
+// SeenVersions implements pkcs11.Custodian. The result stays empty, because a relay serves only one protocol.
+func (c *Client) SeenVersions() *custodian.NewestVersions { return new(custodian.NewestVersions) }
 
 // Report asks the agent to log a call that the relay itself rejected. It does not retry if the agent is unreachable.
 func (c *Client) Report(ctx context.Context, key, text string) error {

@@ -18,6 +18,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/keycustodian/keycustodian/node/agent/pkcs11"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/custodian"
 )
@@ -31,21 +32,21 @@ func TestCallsArriveUnchanged(t *testing.T) {
 	}
 	for range 50 {
 		data, more, hash, salt := some(), some(), crypto.Hash(1+random.IntN(19)), random.IntN(3)-1
-		for _, call := range []func(custodian.Custodian) ([]byte, error){
-			func(c custodian.Custodian) ([]byte, error) { return c.Sign(ctx, "app/a@1", data, hash) },
-			func(c custodian.Custodian) ([]byte, error) {
+		for _, call := range []func(pkcs11.Custodian) ([]byte, error){
+			func(c pkcs11.Custodian) ([]byte, error) { return c.Sign(ctx, "app/a@1", data, hash) },
+			func(c pkcs11.Custodian) ([]byte, error) {
 				return c.Sign(ctx, "app/a", data, &rsa.PSSOptions{Hash: hash, SaltLength: salt})
 			},
-			func(c custodian.Custodian) ([]byte, error) {
+			func(c pkcs11.Custodian) ([]byte, error) {
 				return c.DecryptRSA(ctx, "app/a", data, &rsa.OAEPOptions{Hash: hash, Label: more})
 			},
-			func(c custodian.Custodian) ([]byte, error) {
+			func(c pkcs11.Custodian) ([]byte, error) {
 				//lint:ignore SA1019 some programs have such ciphertexts
 				return c.DecryptRSA(ctx, "app/a", data, &rsa.PKCS1v15DecryptOptions{})
 			},
-			func(c custodian.Custodian) ([]byte, error) { return c.Decrypt(ctx, "app/a@2", data, more) },
-			func(c custodian.Custodian) ([]byte, error) { return c.Derive(ctx, "app/a@2", data) },
-			func(c custodian.Custodian) ([]byte, error) { return c.Random(ctx, len(data)) },
+			func(c pkcs11.Custodian) ([]byte, error) { return c.Decrypt(ctx, "app/a@2", data, more) },
+			func(c pkcs11.Custodian) ([]byte, error) { return c.Derive(ctx, "app/a@2", data) },
+			func(c pkcs11.Custodian) ([]byte, error) { return c.Random(ctx, len(data)) },
 		} {
 			want, _ := call(r.cluster)
 			if got, err := call(r.Client); err != nil || !bytes.Equal(got, want) {
@@ -68,9 +69,7 @@ func TestWhatARelayDoesNotPassOn(t *testing.T) {
 	r, ctx := newRig(t), t.Context()
 	_, withContext := r.Sign(ctx, "app/a", nil, &ed25519.Options{Context: "c"})
 	_, twoHashes := r.DecryptRSA(ctx, "app/a", nil, &rsa.OAEPOptions{Hash: crypto.SHA256, MGFHash: crypto.SHA1})
-	_, rotate := r.RotateKey(ctx, "app/a")
-	_, encrypt := r.Encrypt(ctx, "app/a", nil, nil)
-	for i, err := range []error{withContext, twoHashes, rotate, encrypt} {
+	for i, err := range []error{withContext, twoHashes} {
 		if !hasCode(err, api.CodeUnsupported) {
 			t.Errorf("call %d: %v", i, err)
 		}

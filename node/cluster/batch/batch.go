@@ -4,7 +4,6 @@
 package batch
 
 import (
-	"context"
 	"crypto"
 	"sync"
 	"sync/atomic"
@@ -21,15 +20,6 @@ type Operation struct {
 	Key  string      // NAME or NAME@VERSION
 	Hash crypto.Hash // hash function for a signature or an HMAC
 	PSS  bool        // whether RSA signatures use PSS padding
-}
-
-// Custodian is implemented by backends that can send several items to the cluster in one request. The interface is
-// optional: callers detect it with a type assertion, and otherwise send the items individually.
-type Custodian interface {
-	// UseBatch sends the items in one request, and returns the key version used and the results in order. If there
-	// are fewer results than items, the remaining items were not attempted. If there are no results and err is nil,
-	// the caller must send the items individually.
-	UseBatch(ctx context.Context, op Operation, items []api.Item) (version uint32, results []api.Result, err error)
 }
 
 // Run calls do for each index from 0 to count-1, using up to workers goroutines including the caller's. Once a call

@@ -20,7 +20,7 @@ import (
 // A Caller identifies the sender of an HTTP request. Operators and clients are looked up in the
 // replicated state for every request, so a removal also affects connections that are already open.
 type Caller struct {
-	Role        api.Who          // Operator, User, Auditor, Approver, Fetcher, Socket; Anyone for all others
+	Role        api.Who          // Operator, User, Auditor, Approver, Fetcher, Socket, roleHost; else Anyone
 	Fingerprint dkek.Fingerprint // zero on the socket and for callers without a key
 	Name        string
 	client      *fsm.Client  // set for a user, auditor, approver or fetcher
@@ -191,7 +191,7 @@ func whoAmI(r *request) api.Identity {
 		id.ClusterOrigin = r.view.OriginID().String()
 	}
 	if r.caller.Role != api.Socket {
-		id.Fingerprint = r.caller.Fingerprint.String()
+		id.Fingerprint = r.asCaller().Fingerprint.String()
 	}
 	if r.caller.client != nil {
 		id.Prefixes, id.Verbs = r.caller.client.Prefixes, verbsToWire(r.caller.client.Verbs)

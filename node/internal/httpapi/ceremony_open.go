@@ -32,8 +32,12 @@ func (r *request) ceremonyOptions(t api.CeremonyTerms) (ceremony.Options, error)
 	if _, err := r.node.Membership(); err != nil {
 		return ceremony.Options{}, err
 	}
+	purpose := fsm.RequesterPurpose(r.caller.Name)
+	if r.caller.Role == roleHost {
+		purpose = "" // approvers could mistake the node's name for that of an operator
+	}
 	return ceremony.Options{
-		ID: fsm.CeremonyID(r.id), Reason: t.Reason, Purpose: fsm.RequesterPurpose(r.caller.Name),
+		ID: fsm.CeremonyID(r.id), Reason: t.Reason, Purpose: purpose,
 		Expires: time.Duration(t.ExpiresSeconds) * time.Second, NotLost: t.NotLost, Step: fsm.StepRef(t.PlanStep),
 	}, nil
 }

@@ -41,9 +41,10 @@ func (d *Direct) identifyCaller(_ *http.Request, view *fsm.View) Caller {
 		client: client, workload: d.Workload}
 }
 
-// Call is like [Server.HandleRequest], but without HTTP and JSON. The route's endpoint must have been
-// created by [withBody]. query must have the route's request type, and response must point to its
-// response type. The result age is how stale, in seconds, this node's copy of the replicated state may be.
+// Call is like [Server.HandleRequest], but without HTTP and JSON. query must have the route's request
+// type, and response must point to its response type.
+//
+// The result age is how stale, in seconds, this node's copy of the replicated state may be.
 func (d *Direct) Call(ctx context.Context, route string, query, response any) (age float64, err error) {
 	s, started := d.Server, time.Now()
 	callCtx := newRequestContext(local.WithOrigin(ctx, &d.Origin), started.Add(requestTimeout))
@@ -84,9 +85,9 @@ func (d *Direct) SeemsFree(name string) bool {
 	return !exists && n.HasQuorum() && n.Authorise(n.View(), d.caller(), fsm.Create, name) == nil
 }
 
-// HasCommandVersion reports whether this node's state has the given command version or a later one. It never fails.
-func (d *Direct) HasCommandVersion(_ context.Context, version uint64) (bool, error) {
-	return d.Server.node.View().CommandVersion() >= version, nil
+// HasCommandVersion reports whether this node's state has the given command version or a later one.
+func (d *Direct) HasCommandVersion(version uint64) bool {
+	return d.Server.node.View().CommandVersion() >= version
 }
 
 func (d *Direct) caller() local.Caller {

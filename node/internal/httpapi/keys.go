@@ -62,6 +62,8 @@ func (r *request) asCaller() local.Caller {
 		c.Kind = local.CallerOperator
 	case api.Socket:
 		c.Kind = local.CallerSocket
+	case roleHost:
+		return r.node.SelfCaller()
 	}
 	return c
 }
@@ -255,9 +257,9 @@ func createKey(ctx context.Context, r *request, q *api.KeyCreateRequest) (api.Ke
 }
 
 // limitGeneration limits ctx to requestTimeout unless keyType is RSA, the only family that a working device may
-// need longer to generate.
+// need longer to generate. It adds no limit to a call of the host program that has none.
 func limitGeneration(ctx context.Context, keyType hsm.KeyType) (context.Context, context.CancelFunc) {
-	if keyType.Family() == hsm.FamilyRSA {
+	if _, isLimited := ctx.Deadline(); !isLimited || keyType.Family() == hsm.FamilyRSA {
 		return ctx, func() {}
 	}
 	return context.WithTimeout(ctx, requestTimeout)

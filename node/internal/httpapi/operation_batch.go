@@ -46,7 +46,9 @@ func (r *request) performBatch(ctx context.Context, b keys.Batch) ([]keys.ItemRe
 		return nil, local.Malformed("the request has %d inputs, but must have 1 to %d", len(b.Items), api.MaxInputs)
 	}
 	for _, item := range b.Items {
-		if limit := keys.MaxInputLen(b.Verb); len(item.Input) > limit || len(item.Additional) > api.MaxMessage {
+		limit := keys.MaxInputLen(b.Verb)
+		isTooLarge := len(item.Input) > limit || len(item.Additional) > api.MaxMessage
+		if isTooLarge && r.caller.Role != roleHost { // the host program's data does not cross the network
 			return nil, &api.Error{Code: api.CodeTooLarge,
 				Message: fmt.Sprintf("too much data: the input has %d bytes (limit %d), "+
 					"and the additional data has %d (limit %d)",
@@ -63,9 +65,16 @@ func (r *request) performBatch(ctx context.Context, b keys.Batch) ([]keys.ItemRe
 	if route.QueuedUnforwardable && r.writer != nil {
 		r.writer.Header().Set(api.HeaderNotPassedOn, "1")
 	}
+	// The host program may need the version that produced these results to read its own log.
+	mustPersist := r.caller.Role == roleHost && b.Verb&(fsm.Encrypt|fsm.Derive|fsm.MAC) != 0
 	for _, result := range results {
 		if result.Err == nil && result.Node != r.node.ID() {
 			r.remoteStateAge = max(r.remoteStateAge, result.Age)
+		}
+		if result.Err == nil && mustPersist {
+			if err := r.server.lifecycle.PersistUsedVersion(b.Key, result.Version); err != nil {
+				return nil, err
+			}
 		}
 	}
 	return results, err

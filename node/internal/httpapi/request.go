@@ -29,7 +29,7 @@ type request struct {
 	node   *local.Node
 	route  api.Route
 	http   *http.Request
-	writer http.ResponseWriter // nil for an in-process call through [Direct]
+	writer http.ResponseWriter // nil for an in-process call
 
 	// identify determines the caller according to a view. It is nil if the caller is the host program.
 	identify func(*http.Request, *fsm.View) Caller
@@ -53,7 +53,7 @@ type endpoint struct {
 	Request, Response any
 	Secrets           int
 	serve             func(ctx context.Context, w http.ResponseWriter, r *request) (any, error)
-	// call replaces serve for in-process calls through [Direct]. Only [withBody] sets it.
+	// call replaces serve for in-process calls. It is nil for an endpoint that writes its own response.
 	call func(ctx context.Context, r *request, input, output any) error
 }
 
@@ -68,13 +68,32 @@ func withBody[Q, A any](serve func(ctx context.Context, r *request, q *Q) (A, er
 			}
 			return serve(ctx, r, q)
 		},
-		call: func(ctx context.Context, r *request, input, output any) error {
-			result, err := serve(ctx, r, new(input.(Q)))
-			if err == nil {
-				*output.(*A) = result
-			}
+		call: inProcess(serve)}
+}
+
+// inProcess adapts a handler to in-process calls. Their input is a Q, a *Q or nil, and their output an *A or nil.
+func inProcess[Q, A any](
+	serve func(ctx context.Context, r *request, q *Q) (A, error),
+) func(ctx context.Context, r *request, input, output any) error {
+	return func(ctx context.Context, r *request, input, output any) error {
+		if pointer, ok := input.(*Q); ok && pointer != nil {
+			input = *pointer
+		}
+		q, inputMatches := input.(Q)
+		response, outputMatches := output.(*A)
+		if (input != nil && !inputMatches) || (output != nil && !outputMatches) {
+			return local.Malformed("%s requires a %T and a %T", r.route.Name, q, response)
+		}
+		result, err := serve(ctx, r, &q)
+		if err != nil || response == nil {
 			return err
-		}}
+		}
+		if r.auditPending {
+			result = withAuditPending(result).(A)
+		}
+		*response = result
+		return nil
+	}
 }
 
 // withoutBody returns an endpoint that has no input.
@@ -85,7 +104,8 @@ func withoutBody[A any](serve func(ctx context.Context, r *request) (A, error)) 
 				return nil, err
 			}
 			return serve(ctx, r)
-		}}
+		},
+		call: inProcess(func(ctx context.Context, r *request, _ *struct{}) (A, error) { return serve(ctx, r) })}
 }
 
 // withSecrets returns an endpoint whose body consists of count secrets. They are wiped when serve returns.

@@ -133,6 +133,8 @@ type Lifecycle interface {
 	CanBeSwapped() bool
 	// SpaceErr returns an error if a large file, such as a snapshot, cannot be written.
 	SpaceErr() error
+	// PersistUsedVersion ensures that a version of the key ref is available before the host program's log opens.
+	PersistUsedVersion(ref string, version uint64) error
 }
 
 // Settings holds the parts of the node's configuration that the API uses or reports.

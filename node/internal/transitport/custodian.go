@@ -8,25 +8,13 @@ import (
 
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
-	"github.com/keycustodian/keycustodian/node/cluster/batch"
 	"github.com/keycustodian/keycustodian/node/custodian"
 	"github.com/keycustodian/keycustodian/node/internal/httpapi"
 )
 
-// clientCustodian combines the interfaces that the result of [custodian.FromClient] implements. Embedding only
-// [custodian.Custodian] in custodian would hide the optional methods from type assertions.
-type clientCustodian interface {
-	custodian.Custodian
-	custodian.Marker
-	custodian.Certifier
-	custodian.Scheduler
-	custodian.HMACer
-	batch.Custodian
-}
-
 // nodeCustodian performs key operations with one client's permissions, for the duration of one request.
 type nodeCustodian struct {
-	clientCustodian
+	custodian.Custodian
 	*httpapi.Direct
 }
 
@@ -37,10 +25,15 @@ func newCustodian(direct *httpapi.Direct) nodeCustodian {
 		stateAgeSeconds, err := direct.Call(ctx, route, query, response)
 		return client.Answer{StateAge: time.Duration(stateAgeSeconds * float64(time.Second))}, err
 	})
-	return nodeCustodian{custodian.FromClient(inProcess).(clientCustodian), direct}
+	return nodeCustodian{custodian.FromClient(inProcess), direct}
 }
 
-// Sign overrides the Sign method of clientCustodian to avoid fetching the public key, which would need the list
+// HasCommandVersion reads the node's own state, which needs no read barrier.
+func (c nodeCustodian) HasCommandVersion(_ context.Context, version uint64) (bool, error) {
+	return c.Direct.HasCommandVersion(version), nil
+}
+
+// Sign overrides the Sign method of the custodian to avoid fetching the public key, which would need the list
 // permission and a read barrier. The handler has already chosen options that match the key's type.
 func (c nodeCustodian) Sign(ctx context.Context, key string, digest []byte, options crypto.SignerOpts) ([]byte, error) {
 	query := api.SignRequest{Key: key, Inputs: [][]byte{digest}, Hash: api.HashName(options.HashFunc())}

@@ -13,7 +13,6 @@ import (
 	"github.com/keycustodian/keycustodian/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node"
-	"github.com/keycustodian/keycustodian/node/agent/embedded"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/custodian"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -37,7 +36,7 @@ func TestContextsAreBoundAfterTheUpgrade(t *testing.T) {
 		port := f.http
 		running := custodian.Recorded(custodian.FromClient(f.Client()), func(custodian.Use) {}) // outlives the upgrade
 		servers := func() []*http.Client {
-			return []*http.Client{port, {Transport: viaAgent{running, at}}, {Transport: viaAgent{embedded.FromNode(f.at.Node), at}}}
+			return []*http.Client{port, {Transport: viaAgent{running, at}}, {Transport: viaAgent{custodian.FromClient(f.at.Client()), at}}}
 		}
 		var old string
 		for _, f.http = range servers() {

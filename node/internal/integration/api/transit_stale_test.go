@@ -11,7 +11,6 @@ import (
 	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/node/agent/embedded"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/custodian"
@@ -44,7 +43,7 @@ func TestAStaleStateDecidesNothing(t *testing.T) {
 				case "agent":
 					f.http = &http.Client{Transport: viaAgent{custodian.FromClient(f.Client()), at}}
 				case "embedded":
-					f.http = &http.Client{Transport: viaAgent{embedded.FromNode(f.at.Node), at}}
+					f.http = &http.Client{Transport: viaAgent{custodian.FromClient(f.at.Client()), at}}
 				}
 				checkStaleState(t, f)
 			})

@@ -8,7 +8,6 @@ import (
 	"testing/synctest"
 
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/node/agent/embedded"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/custodian"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -26,7 +25,7 @@ func TestTransitAtANodeThatIsCutOffSaysToTryAgain(t *testing.T) {
 		clustertest.Must(f.t, f.leader.DisableKey(t.Context(), "app/off"))
 		clustertest.Must(f.t, f.leader.DeleteKey(t.Context(), "app/gone", 0))
 		f.settle()
-		custodians := []custodian.Custodian{custodian.FromClient(clustertest.Dial(f.Cluster, f.app, f.follower)), embedded.FromNode(f.follower.Node)}
+		custodians := []custodian.Custodian{custodian.FromClient(clustertest.Dial(f.Cluster, f.app, f.follower)), custodian.FromClient(f.follower.Client())}
 		want := func(status int, key, more string) {
 			t.Helper()
 			for i, custodian := range custodians {

@@ -16,7 +16,6 @@ import (
 	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node"
-	"github.com/keycustodian/keycustodian/node/agent/embedded"
 	agentssh "github.com/keycustodian/keycustodian/node/agent/ssh"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -77,7 +76,7 @@ func TestNoInnerTimeoutEndsAWaitForApprovals(t *testing.T) {
 		clustertest.Must(f.t, err)
 		app := clustertest.Dial(f.Cluster, f.app, f.follower)
 		var calls []func() error
-		for _, custodian := range []custodian.Custodian{custodian.FromClient(app), embedded.FromNode(f.follower.Node)} {
+		for _, custodian := range []custodian.Custodian{custodian.FromClient(app), custodian.FromClient(f.follower.Client())} {
 			calls = append(calls, func() error {
 				_, err := agentssh.New(ctx, custodian, agentssh.Config{}).Sign(public, []byte("text"))
 				return err

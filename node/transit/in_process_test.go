@@ -1,4 +1,4 @@
-package embedded_test
+package transit_test
 
 import (
 	"encoding/json"
@@ -9,7 +9,7 @@ import (
 	"testing"
 	"testing/synctest"
 
-	"github.com/keycustodian/keycustodian/node/agent/embedded"
+	"github.com/keycustodian/keycustodian/node/custodian"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/transit"
 )
@@ -18,7 +18,7 @@ import (
 func TestServeVault(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		handler := transit.New(transit.Config{Custodian: embedded.FromNode(nodetest.Start(t, 1).Members[0].Node)})
+		handler := transit.New(transit.Config{Custodian: custodian.FromClient(nodetest.Start(t, 1).Members[0].Client())})
 		ask := func(path, body string, status int) map[string]any {
 			t.Helper()
 			w := httptest.NewRecorder()

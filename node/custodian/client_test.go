@@ -1,4 +1,4 @@
-package embedded_test
+package custodian_test
 
 import (
 	"bytes"
@@ -25,7 +25,6 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/node"
-	"github.com/keycustodian/keycustodian/node/agent/embedded"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/custodian"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -35,22 +34,25 @@ import (
 type fixture struct {
 	*testing.T
 	custodian.Custodian
-	cluster *nodetest.Cluster
+	cluster   *nodetest.Cluster
+	inProcess bool
 }
 
 // both runs a test twice, with a client of a cluster and with an embedded node of another
 // cluster.
 func both(t *testing.T, members int, test func(*fixture)) {
 	t.Parallel()
-	for name, custodian := range map[string]func(*nodetest.Cluster) custodian.Custodian{
+	for name, connect := range map[string]func(*nodetest.Cluster) custodian.Custodian{
 		"client": func(c *nodetest.Cluster) custodian.Custodian { return custodian.FromClient(c.Client()) },
-		"node":   func(c *nodetest.Cluster) custodian.Custodian { return embedded.FromNode(c.Members[members-1].Node) },
+		"node": func(c *nodetest.Cluster) custodian.Custodian {
+			return custodian.FromClient(c.Members[members-1].Client())
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
 				cluster := nodetest.Start(t, members)
-				test(&fixture{t, custodian(cluster), cluster})
+				test(&fixture{t, connect(cluster), cluster, name == "node"})
 			})
 		})
 	}
@@ -111,7 +113,7 @@ func TestKeysOfEachType(t *testing.T) {
 			case keytype.ByName(keyType).Generic: // a software device refuses them
 			case keyType.Family() == hsm.FamilyHMAC:
 				f.create(name, keyType)
-				if mac, err := f.Custodian.(custodian.HMACer).HMAC(f.Context(), name, crypto.SHA384, nil); err != nil || len(mac) != 48 {
+				if mac, err := f.Custodian.HMAC(f.Context(), name, crypto.SHA384, nil); err != nil || len(mac) != 48 {
 					f.Errorf("%s: %x, %v", name, mac, err)
 				}
 			case keyType.Symmetric():
@@ -208,18 +210,17 @@ func TestVersions(t *testing.T) {
 func TestRefusals(t *testing.T) {
 	both(t, 1, func(f *fixture) {
 		ctx := f.Context()
-		manager := f.Custodian.(custodian.Manager)
 		f.create("ec", hsm.ECDSAP256)
 		f.create("aes", hsm.AES256)
 		f.create("off", hsm.ECDSAP256)
 		if _, err := f.RotateKey(ctx, "off"); err != nil {
 			f.Fatal(err)
 		}
-		if _, err := manager.DisableKey(ctx, "off@1"); err != nil {
+		if _, err := f.DisableKey(ctx, "off@1"); err != nil {
 			f.Fatal(err)
 		}
 		f.create("gone", hsm.AES256)
-		if _, err := manager.DeleteKey(ctx, "gone"); err != nil {
+		if _, err := f.DeleteKey(ctx, "gone"); err != nil {
 			f.Fatal(err)
 		}
 		somebody := strings.Repeat("ab", 32)
@@ -270,6 +271,9 @@ func TestRefusals(t *testing.T) {
 			{"rotate one version", rotate("ec@1"), api.CodeBadRequest},
 			{"get too many random bytes", random(api.MaxRandom + 1), api.CodeBadRequest},
 		} {
+			if f.inProcess && c.want == api.CodeTooLarge {
+				continue // the limits are those of the network
+			}
 			var said *api.Error
 			if !errors.As(c.err, &said) || said.Code != c.want || said.Node == "" {
 				f.Errorf("%s: %#v, want code %s", c.what, c.err, c.want)
@@ -281,7 +285,6 @@ func TestRefusals(t *testing.T) {
 func TestManage(t *testing.T) {
 	both(t, 1, func(f *fixture) {
 		ctx := f.Context()
-		manager := f.Custodian.(custodian.Manager)
 		f.create("k", hsm.AES256)
 		state := func(key api.Key, err error) string {
 			f.Helper()
@@ -290,21 +293,21 @@ func TestManage(t *testing.T) {
 			}
 			return key.Versions[0].State
 		}
-		if got := state(manager.DisableKey(ctx, "k@1")); got != api.VersionDisabled {
+		if got := state(f.DisableKey(ctx, "k@1")); got != api.VersionDisabled {
 			f.Errorf("disabled: %s", got)
 		}
-		if got := state(manager.EnableKey(ctx, "k")); got != api.VersionEnabled {
+		if got := state(f.EnableKey(ctx, "k")); got != api.VersionEnabled {
 			f.Errorf("enabled: %s", got)
 		}
-		if key, err := manager.LabelKey(ctx, "k", map[string]string{"for": "rows"}); err != nil || key.Labels["for"] != "rows" {
+		if key, err := f.LabelKey(ctx, "k", map[string]string{"for": "rows"}); err != nil || key.Labels["for"] != "rows" {
 			f.Errorf("labels: %v, %v", key.Labels, err)
 		}
 		state(f.RotateKey(ctx, "k"))
 		state(f.RotateKey(ctx, "k"))
-		if got := state(manager.DeleteKey(ctx, "k@1-2")); got != api.VersionPending {
+		if got := state(f.DeleteKey(ctx, "k@1-2")); got != api.VersionPending {
 			f.Errorf("deleted in a range: %s", got)
 		}
-		if got := state(manager.DeleteKey(ctx, "k")); got != api.VersionPending {
+		if got := state(f.DeleteKey(ctx, "k")); got != api.VersionPending {
 			f.Errorf("deleted: %s", got)
 		}
 		if random, err := f.Random(ctx, 20); err != nil || len(random) != 20 {
@@ -338,7 +341,7 @@ func TestKeysLookTheSame(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		cluster := nodetest.Start(t, 3)
-		remote, local := custodian.FromClient(cluster.Client()), embedded.FromNode(cluster.Follower().Node)
+		remote, local := custodian.FromClient(cluster.Client()), custodian.FromClient(cluster.Follower().Client())
 		full := api.KeyCreateRequest{
 			Name: "a/full", Type: "ecdsa-p256", Usage: []api.Verb{api.VerbSign, api.VerbVerify}, Labels: map[string]string{"for": "rows"},
 			Copies: 2, Clients: []string{cluster.Follower().Fingerprint().String()}, Legacy: true,
@@ -392,9 +395,12 @@ func TestContextEnds(t *testing.T) {
 	})
 }
 
-// A call to a device that does not answer ends after a time.
+// A remote call to a device that does not answer ends after a time.
 func TestDeviceHangs(t *testing.T) {
-	both(t, 1, func(f *fixture) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		cluster := nodetest.Start(t, 1)
+		f := &fixture{T: t, Custodian: custodian.FromClient(cluster.Client()), cluster: cluster}
 		f.create("k", hsm.AES256)
 		f.cluster.Members[0].Device.Plan(hsmtest.Plan{Op: hsmtest.OpSeal, Flavour: hsmtest.HangBefore, Times: -1})
 		ctx, cancel := context.WithTimeout(f.Context(), time.Hour)
@@ -421,7 +427,7 @@ func TestNodeIsNotReady(t *testing.T) {
 		node *node.Node
 		want api.Code
 	}{{sealed.Node, api.CodeSealed}, {outside.Node, api.CodeWrongState}, {ended, api.CodeUnavailable}} {
-		for name, err := range askAll(t.Context(), embedded.FromNode(c.node)) {
+		for name, err := range askAll(t.Context(), custodian.FromClient(c.node.Client())) {
 			var said *api.Error
 			if !errors.As(err, &said) || said.Code != c.want {
 				t.Errorf("%s: %v, want code %s", name, err, c.want)
@@ -432,7 +438,6 @@ func TestNodeIsNotReady(t *testing.T) {
 
 // askAll calls every method and returns the errors.
 func askAll(ctx context.Context, c custodian.Custodian) map[string]error {
-	m := c.(custodian.Manager)
 	errs := map[string]error{"keys": nil}
 	for _, err := range c.Keys(ctx, "") {
 		errs["keys"] = err
@@ -446,9 +451,9 @@ func askAll(ctx context.Context, c custodian.Custodian) map[string]error {
 	_, errs["decrypt"] = c.Decrypt(ctx, "k@1", digest[:], nil)
 	_, errs["derive"] = c.Derive(ctx, "k", digest[:])
 	_, errs["random"] = c.Random(ctx, 1)
-	_, errs["enable"] = m.EnableKey(ctx, "k")
-	_, errs["disable"] = m.DisableKey(ctx, "k")
-	_, errs["delete"] = m.DeleteKey(ctx, "k")
-	_, errs["label"] = m.LabelKey(ctx, "k", nil)
+	_, errs["enable"] = c.EnableKey(ctx, "k")
+	_, errs["disable"] = c.DisableKey(ctx, "k")
+	_, errs["delete"] = c.DeleteKey(ctx, "k")
+	_, errs["label"] = c.LabelKey(ctx, "k", nil)
 	return errs
 }
