@@ -87,6 +87,5 @@ const (
 	SetupOtherCluster   Kind = "setup_other_cluster"   // the node was prepared for another cluster
 	SetupOtherOperators Kind = "setup_other_operators" // the node was prepared for other operators
 	HostMayHaveCluster  Kind = "host_may_have_cluster" // the host's log is not waiting for a cluster
-	NodeCodeInvalid     Kind = "node_code_invalid"     // a node's code has invalid content
 	PendingFileDamaged  Kind = "pending_file_damaged"  // the sidecar of a cluster file is damaged
 )

@@ -195,7 +195,7 @@ func (c *Client) refresh(ctx context.Context, kind refreshKind) (api.Cluster, er
 		c.members.Warning = fmt.Errorf(
 			"%w: %s; once the listed members are replaced, programs that start with this file cannot connect: "+
 				"ensure that its directory is writable and has free space, or install a current cluster file",
-			clusterfile.ErrNotSaved, api.Plain(err.Error()))
+			clusterfile.ErrNotSaved, api.Plain(hints.Explain(err)))
 	}
 	return list, nil
 }

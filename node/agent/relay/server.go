@@ -12,6 +12,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/internal/pki/tobesigned"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
@@ -111,7 +112,7 @@ func toAPIError(err error) *api.Error {
 	if err == nil || errors.As(err, &apiErr) {
 		return apiErr
 	}
-	return &api.Error{Code: api.CodeUnavailable, Message: api.Plain(err.Error())}
+	return &api.Error{Code: api.CodeUnavailable, Message: api.Plain(hints.Explain(err))}
 }
 
 // sender serialises writes to a connection, because responses and heartbeats are sent from different goroutines.

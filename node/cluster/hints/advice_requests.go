@@ -103,6 +103,5 @@ var requestAdvice = table{
 	cause.SetupOtherCluster:   "check which cluster file was passed to nodectl node setup",
 	cause.SetupOtherOperators: "compare the operators passed to nodectl node setup with nodectl operator list",
 	cause.HostMayHaveCluster:  "check with nodectl cluster status whether the host program already has a cluster",
-	cause.NodeCodeInvalid:     "run nodectl node setup on that node to get a new code",
 	cause.PendingFileDamaged:  "run nodectl cluster refresh to remove it",
 }

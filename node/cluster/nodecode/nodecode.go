@@ -15,7 +15,6 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/cause"
 )
 
 // Prefix is the start of every node code.
@@ -109,7 +108,7 @@ func (c Code) validate() error {
 	unprintable := func(r rune) bool { return !unicode.IsPrint(r) }
 	for _, text := range []string{c.DeviceKind, c.DeviceSerial} {
 		if text == "" || !utf8.ValidString(text) || strings.ContainsFunc(text, unprintable) {
-			return cause.NodeCodeInvalid.New("the device's kind or serial number is empty or not printable")
+			return errors.New("the device's kind or serial number is empty or not printable")
 		}
 	}
 	return nil

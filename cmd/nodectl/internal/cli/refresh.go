@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client/retry"
 	"github.com/keycustodian/keycustodian/node/cluster/clusterfile"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/operator/trust"
 )
 
@@ -113,7 +114,8 @@ func (s *Session) RefreshLoop(ctx context.Context, ticks <-chan time.Time, log *
 			case ctx.Err() != nil:
 				return
 			case err != nil && !isRetry:
-				log.Warn("failed to refresh the list of cluster nodes, will retry", "error", api.Plain(err.Error()))
+				log.Warn("failed to refresh the list of cluster nodes, will retry",
+					"error", api.Plain(hints.Explain(err)))
 			case err == nil && saveFailed:
 				log.Info("the cluster file is up to date again")
 			}
