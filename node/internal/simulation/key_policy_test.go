@@ -136,7 +136,7 @@ func (w *world) lowerCopies(name string, refusal *api.Error) bool {
 		return false
 	}
 	s := w.settings[name]
-	_, advice, _ := strings.Cut(refusal.Message, "nodectl key set "+name)
+	_, advice, _ := strings.Cut(refusal.Hint, "nodectl key set "+name)
 	_, err := fmt.Sscanf(advice, " --copies %d", &s.copies)
 	statusHolds.require(err == nil, "this advice does not help a key that exists: %v", refusal)
 	return w.setKey(name, s)

@@ -10,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyfile"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -58,7 +59,7 @@ func TestWhichAESKeyIsInABareBlob(t *testing.T) {
 		bare := clustertest.ImportSpec("bare", clustertest.BlobOf(t, file))
 		for _, bare.Type = range []hsm.KeyType{hsm.AES256, hsm.AES192} {
 			if _, err := card.ImportKey(t.Context(), bare); !errors.Is(err, fsm.BadRequest) ||
-				!strings.Contains(err.Error(), "whose device can (node-1, node-2)") || !strings.Contains(err.Error(), "--trust-type") {
+				!strings.Contains(hints.ForError(err), "whose device can (node-1, node-2)") || !strings.Contains(hints.ForError(err), "--trust-type") {
 				t.Errorf("%s at the card: %v", bare.Type, err)
 			}
 		}

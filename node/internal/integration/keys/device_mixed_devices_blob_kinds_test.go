@@ -16,6 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/soft"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -148,8 +149,8 @@ func TestCopiesThatNoDeviceCouldHold(t *testing.T) {
 				return
 			}
 			for _, word := range words {
-				if !strings.Contains(err.Error(), word) {
-					t.Errorf("%s: %v, want %q in the error", what, err, word)
+				if !strings.Contains(hints.Explain(err), word) {
+					t.Errorf("%s: %s, want %q in the error", what, hints.Explain(err), word)
 				}
 			}
 		}

@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -73,7 +74,7 @@ func TestASecondPurposeRequiresItsVerb(t *testing.T) {
 			lacking := clustertest.AddUser(f, fmt.Sprint("lacking-", i), []string{""}, fsm.AllVerbs&^c.missing)
 			_, err := m.UseKey(t.Context(), lacking, c.use)
 			hint := fmt.Sprintf("client set %s --add-verbs %s", lacking.Name, c.missing)
-			if !errors.Is(err, fsm.NotAllowed) || !strings.Contains(err.Error(), hint) {
+			if !errors.Is(err, fsm.NotAllowed) || !strings.Contains(hints.ForError(err), hint) {
 				t.Errorf("%s with %s: got %v, want a refusal with %q", c.use.Verb, c.use.Key, err, hint)
 			}
 		}
