@@ -1,7 +1,11 @@
 package devcmd
 
 import (
+	"cmp"
 	"context"
+	"crypto"
+	"crypto/ed25519"
+	"crypto/rand"
 	"errors"
 	"fmt"
 	"os"
@@ -12,26 +16,22 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/secret"
-	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
 )
 
 // This file contains the last chapters of the demo. Each tries an attack on the demo's own cluster, and returns an
 // error unless the attack fails. Alice is the cluster's operator, and Mallory is the attacker. A node's seal secret
 // is the key under which the node encrypts its secrets on disk.
 
-// readShareFile returns the current sharing and the encrypted content of n's share file for it.
-func (d *Demo) readShareFile(n *demoNode) (*fsm.SharingRow, []byte, error) {
-	proven, ok := n.View().ProvenSharing()
-	if !ok {
-		return nil, nil, errors.New("the cluster has no verified set of DKEK shares")
-	}
-	path := filepath.Join(n.dir, "shares", fmt.Sprintf("%d-%d", proven.Plan.Epoch, proven.Plan.Attempt))
-	content, err := os.ReadFile(path)
-	return proven, content, err
+// readShareFile returns the encrypted content of n's share file for a sharing.
+func readShareFile(n *devNode, proven *fsm.SharingRow) ([]byte, error) {
+	name := fmt.Sprintf("%d-%d", proven.Plan.Epoch, proven.Plan.Attempt)
+	return os.ReadFile(filepath.Join(n.settings["dir"], "shares", name))
 }
 
 // openShare decrypts the content of a share file with n's seal secret, as a thief who stole both could.
-func openShare(ctx context.Context, n *demoNode, proven *fsm.SharingRow, content []byte) (*dkek.Share, error) {
+func openShare(ctx context.Context, n *devNode, proven *fsm.SharingRow, content []byte) (*dkek.Share, error) {
 	source, err := secret.ParseSource("file:"+n.sealPath, "seal secret")
 	if err != nil {
 		return nil, err
@@ -46,13 +46,13 @@ func openShare(ctx context.Context, n *demoNode, proven *fsm.SharingRow, content
 		return nil, err
 	}
 	sharing := proven.Sharing()
-	return dkek.OpenAtRest(box, content, &sharing, n.ID())
+	return dkek.OpenAtRest(box, content, &sharing, n.code.ID)
 }
 
 // combineTooFewShares shows that one share fewer than the threshold does not yield the DKEK.
 // The DKEK is the XOR of the partials that a threshold of holders compute from their shares.
-func (d *Demo) combineTooFewShares(ctx context.Context) error {
-	proven, _, err := d.readShareFile(d.nodes[0])
+func (d *demo) combineTooFewShares(ctx context.Context) error {
+	proven, err := d.readSharing(ctx)
 	if err != nil {
 		return err
 	}
@@ -61,10 +61,10 @@ func (d *Demo) combineTooFewShares(ctx context.Context) error {
 	tooFew := len(holders) - 1
 	var partials []*dkek.Secret
 	for _, n := range d.nodes {
-		if !slices.Contains(holders, n.ID()) || len(partials) == tooFew {
+		if !slices.Contains(holders, n.code.ID) || len(partials) == tooFew {
 			continue
 		}
-		_, content, err := d.readShareFile(n)
+		content, err := readShareFile(n, proven)
 		if err != nil {
 			return err
 		}
@@ -105,9 +105,13 @@ func (d *Demo) combineTooFewShares(ctx context.Context) error {
 }
 
 // tamperWithShare shows that a share with one flipped bit is rejected, and that the error names its holder.
-func (d *Demo) tamperWithShare(ctx context.Context) error {
+func (d *demo) tamperWithShare(ctx context.Context) error {
 	n := d.nodes[0]
-	proven, content, err := d.readShareFile(n)
+	proven, err := d.readSharing(ctx)
+	if err != nil {
+		return err
+	}
+	content, err := readShareFile(n, proven)
 	if err != nil {
 		return err
 	}
@@ -118,7 +122,7 @@ func (d *Demo) tamperWithShare(ctx context.Context) error {
 	if !errors.As(err, &bad) {
 		return fmt.Errorf("a share with one flipped bit was not refused: %w", err)
 	}
-	if bad.Holder != n.ID() {
+	if bad.Holder != n.code.ID {
 		return fmt.Errorf("the error does not identify the holder of the tampered share: %w", err)
 	}
 	d.printOK("one flipped bit in node %s's share is detected: %v", n.name, bad)
@@ -126,59 +130,81 @@ func (d *Demo) tamperWithShare(ctx context.Context) error {
 }
 
 // stealDataDir shows that a copy of a data directory cannot be opened with a guessed seal secret.
-func (d *Demo) stealDataDir(ctx context.Context) error {
+func (d *demo) stealDataDir(ctx context.Context) error {
 	n := d.nodes[0]
-	copied := &demoNode{name: "thief", dir: filepath.Join(d.dir, "thief")}
-	if err := cli.CopyLiveDir(copied.dir, os.DirFS(n.dir)); err != nil {
+	thief, err := d.createNode(ctx, "thief", softDevices{}) // its new seal secret is the guess
+	if err != nil {
 		return err
 	}
-	guess := filepath.Join(d.dir, "seal", "guess")
-	if err := GenerateSealFile(guess); err != nil {
+	if err := cli.CopyLiveDir(thief.settings["dir"], os.DirFS(n.settings["dir"])); err != nil {
 		return err
 	}
-	opened, err := d.openNode(ctx, copied, "file:"+guess, deviceURIs{device: "soft:?memory"})
-	if err == nil {
-		opened.Close(ctx)
+	if err := thief.start(ctx, d.program); err != nil {
+		return err
 	}
-	if !errors.Is(err, node.ErrSealed) {
-		return fmt.Errorf("a data directory did not stay sealed with the wrong seal secret: %w", err)
+	defer d.stop(thief)
+	var health api.Health
+	err = thief.waitUntil(ctx, "finish starting", func() (bool, error) {
+		var healthErr error
+		health, healthErr = thief.health(ctx)
+		return healthErr == nil && health.Cause != api.CauseStarting, nil
+	})
+	if err != nil {
+		return err
+	}
+	if health.State != api.StateSealed {
+		return fmt.Errorf("a data directory did not stay sealed with the wrong seal secret: it is %s", health.State)
 	}
 	d.printOK("without the seal secret, a copy of node %s's data cannot join, release its share or decrypt", n.name)
 	return nil
 }
 
 // forgeApproval shows that the cluster rejects an approval signed by a stranger, even in Alice's name.
-func (d *Demo) forgeApproval(ctx context.Context) error {
-	leader, err := d.waitForLeader(ctx)
+func (d *demo) forgeApproval(ctx context.Context) error {
+	n := d.nodes[0]
+	var drill api.Ceremony
+	err := d.callNode(ctx, n, func(c *client.Client) (err error) {
+		drill, err = c.DKEKDrill(ctx, api.DrillRequest{CeremonyTerms: api.CeremonyTerms{Reason: "mischief"}})
+		return err
+	})
 	if err != nil {
 		return err
 	}
-	drill, err := callWithRetry(ctx, d, leader.OpenDrill, node.CeremonyOptions{Purpose: "mischief", Node: leader.ID()})
+	_, malloryKey, err := ed25519.GenerateKey(rand.Reader)
 	if err != nil {
 		return err
 	}
-	key, mallory, err := newOperatorKey("mallory")
+	signature, err := fsm.SignMessage(malloryKey, fsm.DomainApproval, drill.Open) // Open is the ceremony request
 	if err != nil {
 		return err
 	}
-	signature, err := fsm.SignMessage(key, fsm.DomainApproval, drill.Open) // Open is the ceremony request
+	// An operator may submit anyone's approval, so only the signature can cause a refusal.
+	approveAs := func(who crypto.Signer) error {
+		fingerprint, err := client.KeyFingerprint(who.Public())
+		if err != nil {
+			return err
+		}
+		request := api.CeremonySignRequest{ID: drill.ID, Operator: fingerprint.String(), Signature: signature}
+		return d.callNode(ctx, n, func(c *client.Client) error {
+			_, err := c.CeremonyApprove(ctx, request)
+			return err
+		})
+	}
+	before, err := d.countReleases(ctx)
 	if err != nil {
 		return err
 	}
-	approveAs := func(who fsm.Operator) error {
-		return leader.Approve(ctx, drill.ID, fsm.Approval{Operator: who.Fingerprint(), Signature: signature})
-	}
-	before := d.countReleases()
-	if err := approveAs(mallory); !errors.Is(err, fsm.NotAllowed) {
+	refusal := &api.Error{Code: api.CodeNotAllowed}
+	if err := approveAs(malloryKey); !errors.Is(err, refusal) {
 		return fmt.Errorf("a stranger's approval was not refused: %w", err)
 	}
 	d.printOK("Mallory's approval is refused, because she is not an operator")
-	if err := approveAs(d.alice); !errors.Is(err, fsm.NotAllowed) {
+	if err := approveAs(d.aliceKey); !errors.Is(err, refusal) {
 		return fmt.Errorf("a forged signature was not refused: %w", err)
 	}
 	d.printOK("Mallory's approval in Alice's name is refused, because the signature is not Alice's")
-	if d.countReleases() != before {
-		return errors.New("a share was released without a valid approval")
+	if after, err := d.countReleases(ctx); err != nil || after != before {
+		return cmp.Or(err, errors.New("a share was released without a valid approval"))
 	}
 	d.printOK("no node released its share")
 	return nil

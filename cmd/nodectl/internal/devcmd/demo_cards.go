@@ -47,7 +47,7 @@ func newDemoCards(_ context.Context, dir string) (demoDevices, error) {
 func (*demoCards) keyTypes() []hsm.KeyType { return hardwareTypes }
 
 // insert plugs in and enrols a node's card, and plugs in its scratch card.
-func (c *demoCards) insert(ctx context.Context, n *demoNode) (uris deviceURIs, err error) {
+func (c *demoCards) insert(ctx context.Context, n *devNode) (uris deviceURIs, err error) {
 	if uris.device, err = c.plug(ctx, n, "card"); err != nil {
 		return uris, err
 	}
@@ -59,7 +59,7 @@ func (c *demoCards) insert(ctx context.Context, n *demoNode) (uris deviceURIs, e
 }
 
 // plug inserts a blank card into the next reader, writes random PINs for it to files, and returns its URI.
-func (c *demoCards) plug(ctx context.Context, n *demoNode, role string) (uri string, err error) {
+func (c *demoCards) plug(ctx context.Context, n *devNode, role string) (uri string, err error) {
 	dir := filepath.Join(c.dir, n.name+"-"+role)
 	card, err := applet.Open(applet.Options{Dir: dir})
 	if err != nil {
@@ -119,6 +119,10 @@ func (c *demoCards) enrol(ctx context.Context, uri, recordPath string) (string, 
 	if err != nil {
 		return "", err
 	}
+	// Erase the throwaway DKEK, because a node whose card has a DKEK refuses to join a cluster.
+	if err := token.Initialise(ctx, hsm.InitOptions{PIN: pin, SOPIN: soPIN, Shares: 1}); err != nil {
+		return "", err
+	}
 	info, err := token.Info(ctx)
 	if err != nil {
 		return "", err
@@ -144,7 +148,7 @@ func waitForCard(ctx context.Context, serial string) error {
 }
 
 // destroy unplugs a node's cards. Their files are deleted later, with the demo's directory.
-func (c *demoCards) destroy(n *demoNode) error {
+func (c *demoCards) destroy(n *devNode) error {
 	for _, unplug := range c.unplugs[n.name] {
 		unplug()
 	}

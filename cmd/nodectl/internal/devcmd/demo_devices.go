@@ -2,8 +2,7 @@ package devcmd
 
 import (
 	"context"
-	"os"
-	"path/filepath"
+	"errors"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/hsm"
@@ -14,9 +13,9 @@ type demoDevices interface {
 	// keyTypes returns the key types to demonstrate. The demo creates one key of each.
 	keyTypes() []hsm.KeyType
 	// insert creates a blank device for a node.
-	insert(ctx context.Context, n *demoNode) (deviceURIs, error)
+	insert(ctx context.Context, n *devNode) (deviceURIs, error)
 	// destroy simulates the loss of a node's device.
-	destroy(n *demoNode) error
+	destroy(n *devNode) error
 	close() error
 }
 
@@ -27,7 +26,7 @@ type deviceURIs struct{ device, scratch string }
 func newDemoDevices(ctx context.Context, kind, dir string) (demoDevices, error) {
 	switch kind {
 	case "soft":
-		return softDevices{dir}, nil
+		return softDevices{}, nil
 	case "smartcard-hsm":
 		return newDemoCards(ctx, dir)
 	case "pkcs11":
@@ -41,8 +40,8 @@ var hardwareTypes = []hsm.KeyType{
 	hsm.RSA2048, hsm.RSA3072, hsm.ECDSAP256, hsm.ECDSAP384, hsm.ECDSAP521, hsm.AES128, hsm.AES256,
 }
 
-// softDevices provides software devices: files in dir, each encrypted under the seal secret of its node.
-type softDevices struct{ dir string }
+// softDevices provides software devices, each of which is a file in the directory of its node.
+type softDevices struct{}
 
 func (softDevices) keyTypes() []hsm.KeyType {
 	return []hsm.KeyType{
@@ -50,12 +49,33 @@ func (softDevices) keyTypes() []hsm.KeyType {
 	}
 }
 
-func (s softDevices) path(n *demoNode) string { return filepath.Join(s.dir, n.name+"-device") }
+func (softDevices) insert(_ context.Context, n *devNode) (deviceURIs, error) { return n.softDevice() }
 
-func (s softDevices) insert(_ context.Context, n *demoNode) (deviceURIs, error) {
-	return deviceURIs{device: "soft:" + s.path(n) + "?seal-source=file:" + n.sealPath}, nil
-}
-
-func (s softDevices) destroy(n *demoNode) error { return os.RemoveAll(s.path(n)) }
+func (softDevices) destroy(*devNode) error { return nil } // the file is deleted with the node's directory
 
 func (softDevices) close() error { return nil }
+
+// demoTokens provides SoftHSM2 tokens in the demo's directory.
+type demoTokens struct{ *SoftHSM }
+
+func newDemoTokens(dir string) (demoDevices, error) {
+	s, err := OpenSoftHSM(dir)
+	if err != nil {
+		return nil, err
+	}
+	return demoTokens{s}, s.setEnv()
+}
+
+func (demoTokens) keyTypes() []hsm.KeyType { return hardwareTypes }
+
+func (t demoTokens) insert(ctx context.Context, n *devNode) (deviceURIs, error) {
+	return t.createNodeTokens(ctx, n.name)
+}
+
+func (t demoTokens) destroy(n *devNode) error {
+	deviceErr := t.remove(n.settings["device"])
+	scratchErr := t.remove(n.settings["scratch"])
+	return errors.Join(deviceErr, scratchErr)
+}
+
+func (demoTokens) close() error { return nil }

@@ -1,6 +1,7 @@
 package devcmd
 
 import (
+	"cmp"
 	"context"
 	"crypto"
 	"crypto/ecdsa"
@@ -11,16 +12,16 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"path/filepath"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// This file contains the first chapters (steps) of the demo, in the order in which Demo.run calls them. The nodes
+// This file contains the first chapters (steps) of the demo, in the order in which demo.run calls them. The nodes
 // "a", "b" and "c" form a cluster, whose operator is Alice, and create keys. Node "c" is then destroyed, and a new
 // node "d" replaces it and restores every key.
 
@@ -35,16 +36,17 @@ type demoKey struct {
 var demoMessage = []byte("what was said before the fire is true after it")
 
 // prepareNodes starts the nodes a, b and c.
-func (d *Demo) prepareNodes(ctx context.Context) (err error) {
-	if d.aliceKey, d.alice, err = newOperatorKey("alice"); err != nil {
+func (d *demo) prepareNodes(ctx context.Context) (err error) {
+	if _, err := d.nodectl("client", "new", "--out", d.operatorKey, "--name", "alice"); err != nil {
+		return err
+	}
+	if d.aliceKey, err = d.readOperatorKey(); err != nil {
 		return err
 	}
 	for _, name := range []string{"a", "b", "c"} {
-		code, err := d.prepareNode(ctx, name)
-		if err != nil {
+		if err := d.addNode(ctx, name, "--operator", d.operatorPublicKey()); err != nil {
 			return err
 		}
-		d.codes = append(d.codes, code)
 		d.printOK("node %s waits for a plan that its operator Alice has signed; no node has her key", name)
 	}
 	return nil
@@ -52,14 +54,11 @@ func (d *Demo) prepareNodes(ctx context.Context) (err error) {
 
 // setUpCluster runs the plan in which the nodes form a cluster, and jointly generate the DKEK (device key encryption
 // key).
-func (d *Demo) setUpCluster(ctx context.Context) (err error) {
-	config := operator.Config{Signer: d.aliceKey, Path: filepath.Join(d.dir, "cluster.json"), Confirm: confirmAll}
-	if d.operator, err = dialPreparedNode(config, d.codes[0]); err != nil {
+func (d *demo) setUpCluster(ctx context.Context) (err error) {
+	if d.operator, err = d.dialOperator(); err != nil {
 		return err
 	}
-	plan, err := callWithRetry(ctx, d, d.operator.PlanSetup, operator.Setup{
-		Name: "demo", Nodes: d.codes, People: d.operatorKeys(), NoEscrow: true, NoDualControl: true,
-	})
+	plan, err := d.planSetup(ctx, d.operator, "demo")
 	if err != nil {
 		return err
 	}
@@ -67,7 +66,7 @@ func (d *Demo) setUpCluster(ctx context.Context) (err error) {
 	if err := d.runPlan(ctx, plan); err != nil {
 		return err
 	}
-	if d.firstSharing, err = d.waitForSharing(ctx); err != nil {
+	if d.firstSharing, err = d.readSharing(ctx); err != nil {
 		return err
 	}
 	if d.firstSharing.Plan.Origin != dkek.Dealt {
@@ -79,20 +78,22 @@ func (d *Demo) setUpCluster(ctx context.Context) (err error) {
 }
 
 // createKeys creates one key of each type, using the nodes in turn.
-func (d *Demo) createKeys(ctx context.Context) error {
+func (d *demo) createKeys(ctx context.Context) error {
 	for i, kind := range d.devices.keyTypes() {
 		creator := d.nodes[i%len(d.nodes)]
-		done := d.App.StartProgress("creating a key of type " + string(kind))
-		key, err := creator.CreateKey(ctx, node.KeySpec{Name: "demo/" + string(kind), Type: kind})
+		original := demoKey{name: "demo/" + string(kind), kind: kind}
+		done := d.app.StartProgress("creating a key of type " + string(kind))
+		err := d.callNode(ctx, creator, func(c *client.Client) error {
+			_, err := c.CreateKey(ctx, api.KeyCreateRequest{Name: original.name, Type: string(kind)})
+			return err
+		})
 		done()
 		if err != nil {
 			return err
 		}
-		original := demoKey{name: key.Name(), kind: kind, public: key.Public()}
-		if kind.Symmetric() {
-			if original.ciphertext, err = key.Encrypt(ctx, demoMessage, nil); err != nil {
-				return err
-			}
+		err = d.callNode(ctx, creator, func(c *client.Client) error { return original.record(ctx, c) })
+		if err != nil {
+			return err
 		}
 		d.keys = append(d.keys, original)
 		d.printOK("%-10s created on node %s, committed by a quorum, then unwrapped and verified", kind, creator.name)
@@ -100,7 +101,7 @@ func (d *Demo) createKeys(ctx context.Context) error {
 	return nil
 }
 
-func (d *Demo) useKeys(ctx context.Context) error {
+func (d *demo) useKeys(ctx context.Context) error {
 	for _, n := range d.nodes {
 		if err := d.checkKeys(ctx, n); err != nil {
 			return err
@@ -112,26 +113,35 @@ func (d *Demo) useKeys(ctx context.Context) error {
 }
 
 // checkKeys uses every key at one node, and checks the results with the standard library.
-func (d *Demo) checkKeys(ctx context.Context, n *demoNode) error {
-	for _, original := range d.keys {
-		err := d.RetryOnNoLeader(ctx, func() error {
-			key, err := n.Key(ctx, original.name)
-			if err != nil {
-				return err
+func (d *demo) checkKeys(ctx context.Context, n *devNode) error {
+	return d.callNode(ctx, n, func(c *client.Client) error {
+		for _, original := range d.keys {
+			if err := original.check(ctx, c); err != nil {
+				return fmt.Errorf("key %s on node %s: %w", original.name, n.name, err)
 			}
-			return checkKey(ctx, key, original)
-		})
-		if err != nil {
-			return fmt.Errorf("key %s on node %s: %w", original.name, n.name, err)
 		}
-	}
-	return nil
+		return nil
+	})
 }
 
-// checkKey checks that key matches the original, by decrypting the recorded ciphertext or by signing.
-func checkKey(ctx context.Context, key *node.Key, original demoKey) error {
-	if original.kind.Symmetric() {
-		plain, err := key.DecryptContext(ctx, original.ciphertext, nil)
+// record stores the public key of a new key in k, or a ciphertext if the key is symmetric.
+func (k *demoKey) record(ctx context.Context, c *client.Client) error {
+	if k.kind.Symmetric() {
+		encrypted, err := c.Encrypt(ctx, k.name, demoMessage, nil)
+		k.ciphertext = encrypted.Ciphertext
+		return err
+	}
+	key, err := c.Key(ctx, k.name)
+	if err == nil {
+		k.public = key.Public()
+	}
+	return err
+}
+
+// check checks that the cluster's key matches the original, by decrypting the recorded ciphertext or by signing.
+func (k *demoKey) check(ctx context.Context, c *client.Client) error {
+	if k.kind.Symmetric() {
+		plain, err := c.Decrypt(ctx, k.name, k.ciphertext, nil)
 		if err != nil {
 			return err
 		}
@@ -141,15 +151,19 @@ func checkKey(ctx context.Context, key *node.Key, original demoKey) error {
 		return nil
 	}
 	input, options := demoMessage, crypto.SignerOpts(crypto.Hash(0))
-	if original.kind != hsm.Ed25519 {
+	if k.kind != hsm.Ed25519 {
 		digest := sha256.Sum256(demoMessage)
 		input, options = digest[:], crypto.SHA256
 	}
-	signature, err := key.Sign(rand.Reader, input, options)
+	key, err := c.Key(ctx, k.name)
 	if err != nil {
 		return err
 	}
-	return VerifyWithLibrary(original.public, input, signature)
+	signature, err := key.WithContext(ctx).Sign(rand.Reader, input, options)
+	if err != nil {
+		return err
+	}
+	return VerifyWithLibrary(k.public, input, signature)
 }
 
 // VerifyWithLibrary verifies a signature with Go's standard library. input is the message for Ed25519,
@@ -171,9 +185,9 @@ func VerifyWithLibrary(public crypto.PublicKey, input, signature []byte) error {
 }
 
 // destroyNode destroys node c with its files and device, and checks that the keys still work.
-func (d *Demo) destroyNode(ctx context.Context) error {
+func (d *demo) destroyNode(ctx context.Context) error {
 	gone := d.newestNode()
-	gone.Close(ctx)
+	d.stop(gone)
 	if err := d.devices.destroy(gone); err != nil {
 		return err
 	}
@@ -183,7 +197,7 @@ func (d *Demo) destroyNode(ctx context.Context) error {
 		}
 	}
 	d.nodes = d.nodes[:len(d.nodes)-1]
-	if _, err := d.waitForLeader(ctx); err != nil {
+	if _, err := d.awaitQuorum(ctx); err != nil {
 		return err
 	}
 	d.printOK("node %s is destroyed, with its data directory, share, device and seal secret", gone.name)
@@ -195,26 +209,32 @@ func (d *Demo) destroyNode(ctx context.Context) error {
 }
 
 // replaceNode runs the plan that adds node d in place of c, and provisions its device from the shares of a and b.
-func (d *Demo) replaceNode(ctx context.Context) error {
-	code, err := d.prepareNode(ctx, "d")
-	if err != nil {
+func (d *demo) replaceNode(ctx context.Context) error {
+	if err := d.addNode(ctx, "d", "--cluster", d.clusterFile); err != nil {
 		return err
 	}
 	d.printOK("node d starts; its device is blank and it has no share")
-	before := d.countReleases()
-	request := operator.Replacement{Node: "c", With: code, Reason: "c was destroyed"}
-	plan, err := callWithRetry(ctx, d, d.operator.PlanReplacement, request)
+	before, err := d.countReleases(ctx)
+	if err != nil {
+		return err
+	}
+	request := operator.Replacement{Node: "c", With: d.newestNode().code.String(), Reason: "c was destroyed"}
+	var plan *operator.Plan
+	err = d.nodes[0].retry(ctx, func() (err error) {
+		plan, err = d.operator.PlanReplacement(ctx, request)
+		return err
+	})
 	if err != nil {
 		return err
 	}
 	if err := d.runPlan(ctx, plan); err != nil {
 		return err
 	}
-	if d.countReleases() <= before {
-		return errors.New("no node recorded the release of its share")
+	if after, err := d.countReleases(ctx); err != nil || after <= before {
+		return cmp.Or(err, errors.New("no node recorded the release of its share"))
 	}
 	d.printOK("Alice approves; nodes a and b each verify her signature, record the release, and send their share")
-	device, err := d.newestNode().Device(ctx)
+	device, err := d.queryDevice(ctx, d.newestNode())
 	if err != nil {
 		return err
 	}
@@ -226,26 +246,22 @@ func (d *Demo) replaceNode(ctx context.Context) error {
 	return nil
 }
 
-// countReleases returns how many share releases the nodes have recorded locally. It skips unreadable journals.
-func (d *Demo) countReleases() int {
-	count := 0
-	for _, n := range d.nodes {
-		if releases, err := n.Releases(); err == nil {
-			count += len(releases)
-		}
-	}
-	return count
+// queryDevice returns the current state of n's device.
+func (d *demo) queryDevice(ctx context.Context, n *devNode) (device api.DeviceDetails, err error) {
+	err = d.callNode(ctx, n, func(c *client.Client) (err error) {
+		device, err = c.DeviceInfo(ctx, api.DeviceQuery{})
+		return err
+	})
+	return device, err
 }
 
 // checkRestoredKeys waits until the new node has restored every key into its device, and then uses each key there.
-func (d *Demo) checkRestoredKeys(ctx context.Context) error {
+func (d *demo) checkRestoredKeys(ctx context.Context) error {
 	n := d.newestNode()
-	err := d.waitUntil(ctx, func() string {
-		p := n.RestoreProgress()
-		return fmt.Sprintf("node d has restored and verified %d of %d keys", p.Done, p.Total)
-	}, func() (bool, error) {
-		p := n.RestoreProgress()
-		return p.Total == len(d.keys) && p.Done == p.Total, nil
+	err := n.waitUntil(ctx, "restore every key", func() (bool, error) {
+		device, err := d.queryDevice(ctx, n)
+		progress := cmp.Or(device.Restored, &api.Restored{})
+		return progress.Total == len(d.keys) && progress.Done == progress.Total, err
 	})
 	if err != nil {
 		return err
@@ -258,18 +274,25 @@ func (d *Demo) checkRestoredKeys(ctx context.Context) error {
 }
 
 // checkNewShares checks that the replacement has left the DKEK unchanged, and has removed c.
-func (d *Demo) checkNewShares(ctx context.Context) error {
+func (d *demo) checkNewShares(ctx context.Context) error {
 	d.printNote("Alice's plan also covers new shares for nodes a, b and d, but not c")
-	sharing, err := d.waitForSharing(ctx)
+	sharing, err := d.readSharing(ctx)
 	if err != nil {
 		return err
 	}
 	if sharing.KCV != d.firstSharing.KCV {
 		return errors.New("the DKEK changed")
 	}
+	if sharing.Plan.HolderIndex(d.newestNode().code.ID) < 0 {
+		return errors.New("node d has no share")
+	}
 	d.printOK("share set %d is verified in scratch devices; the DKEK is unchanged, and node c's share is useless",
 		sharing.Plan.Epoch)
-	if members := d.nodes[0].View().Count(fsm.TableMembers); members != len(d.nodes) {
+	state, err := d.readState(ctx)
+	if err != nil {
+		return err
+	}
+	if members := state.Count(fsm.TableMembers); members != len(d.nodes) {
 		return fmt.Errorf("the cluster has %d members", members)
 	}
 	d.printOK("node c is removed, and its ID can never be reused")

@@ -7,16 +7,12 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"runtime"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/spf13/cobra"
-	"golang.org/x/sys/unix"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/service"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
 	"github.com/keycustodian/keycustodian/internal/system/fipsmode"
@@ -27,18 +23,6 @@ const (
 	defaultNodes = 3
 	maxNodes     = 15
 )
-
-// devCluster is a development cluster: one process for each node, all on loopback.
-type devCluster struct {
-	app         *cli.App
-	dir         string
-	nodes       []*devNode
-	program     string   // path of this executable
-	operatorKey string   // path of the operator's private key
-	clusterFile string   // path of the cluster file
-	deviceKinds []string // device kinds, assigned to new nodes round-robin
-	softHSM     *SoftHSM // nil unless the cluster uses SoftHSM2
-}
 
 // devOptions holds the flags of "nodectl dev".
 type devOptions struct {
@@ -108,7 +92,7 @@ is on one disk. nodectl cluster status warns of this.`,
 				}
 			}
 			opts.nodeCountSet = c.Flags().Changed("nodes")
-			return runDev(ctx, a, opts)
+			return withCluster(ctx, a, opts.dir, func(d *devCluster) error { return d.runDev(ctx, opts) })
 		},
 	}
 	c.Flags().StringVar(&opts.dir, "dir", "", "`DIR` for all of the cluster's files")
@@ -119,20 +103,11 @@ is on one disk. nodectl cluster status warns of this.`,
 	return c
 }
 
-// runDev creates or resumes the cluster in opts.dir, and runs it until ctx is done.
-func runDev(ctx context.Context, a *cli.App, opts devOptions) error {
-	// On Linux, a node receives SIGTERM when the thread that started it exits (see ChildAttributes),
-	// so this thread must live as long as the cluster.
-	runtime.LockOSThread()
-	defer runtime.UnlockOSThread()
-	service.IgnoreHUPAndPIPE()
-	unix.Umask(0o077)
-	d, unlock, err := prepareDev(ctx, a, opts)
-	if err != nil {
+// runDev creates or resumes the cluster, and runs it until ctx is done.
+func (d *devCluster) runDev(ctx context.Context, opts devOptions) error {
+	if err := d.prepare(ctx, opts); err != nil {
 		return err
 	}
-	defer unlock()
-	defer d.stop()
 
 	// Transit stays enabled if an earlier run has created its CA certificate.
 	transit := opts.transit || !cli.IsMissingOrEmpty(d.transitFile("ca.pem"))
@@ -142,15 +117,8 @@ func runDev(ctx context.Context, a *cli.App, opts devOptions) error {
 		}
 	}
 
-	for _, n := range d.nodes {
-		if err := n.start(ctx, d.program); err != nil {
-			return err
-		}
-	}
-	for _, n := range d.nodes {
-		if err := n.waitForSocket(ctx); err != nil {
-			return err
-		}
+	if err := d.start(ctx, d.nodes...); err != nil {
+		return err
 	}
 	if err := d.bootstrap(ctx); err != nil {
 		return err
@@ -164,47 +132,15 @@ func runDev(ctx context.Context, a *cli.App, opts devOptions) error {
 			return err
 		}
 	}
-	fmt.Fprintf(a.Out, "ready\n. %s\n", words.ShellQuote(filepath.Join(d.dir, "env")))
-	a.Infof("%s running; press Ctrl-C to stop", words.Count(len(d.nodes), "node is", "nodes are"))
+	fmt.Fprintf(d.app.Out, "ready\n. %s\n", words.ShellQuote(filepath.Join(d.dir, "env")))
+	d.app.Infof("%s running; press Ctrl-C to stop", words.Count(len(d.nodes), "node is", "nodes are"))
 	d.reportExits(ctx)
 	return nil
 }
 
-// prepareDev locks opts.dir against a second "nodectl dev", and creates or loads the cluster's files.
-// The returned function releases the lock.
-func prepareDev(ctx context.Context, a *cli.App, opts devOptions) (*devCluster, func(), error) {
-	dir, err := filepath.Abs(opts.dir)
-	if err != nil {
-		return nil, nil, err
-	}
-	if err := os.MkdirAll(filepath.Join(dir, "seal"), 0o700); err != nil {
-		return nil, nil, err
-	}
-	lock, err := cli.LockFile(ctx, filepath.Join(dir, "lock"), 0) // do not wait for the lock
-	if errors.Is(err, cli.ErrLocked) {
-		return nil, nil, cli.WithHint("stop the other nodectl dev, or pass a different --dir",
-			fmt.Errorf("%s is in use by another nodectl dev", dir))
-	}
-	if err != nil {
-		return nil, nil, err
-	}
-	d := &devCluster{
-		app: a, dir: dir, operatorKey: filepath.Join(dir, "operator.pem"),
-		clusterFile: filepath.Join(dir, "cluster.json"), deviceKinds: opts.deviceKinds,
-	}
-	if err := d.prepare(ctx, opts); err != nil {
-		lock.Close()
-		return nil, nil, err
-	}
-	return d, func() { lock.Close() }, nil
-}
-
 // prepare creates the operator's key if it is missing, and creates or loads the configuration of each node.
 // If the cluster's directory has been moved or copied, it updates the paths in those configurations.
-func (d *devCluster) prepare(ctx context.Context, opts devOptions) (err error) {
-	if d.program, err = os.Executable(); err != nil {
-		return err
-	}
+func (d *devCluster) prepare(ctx context.Context, opts devOptions) error {
 	configs, err := filepath.Glob(filepath.Join(d.dir, "node-*", "config.yaml"))
 	if err != nil {
 		return err
@@ -228,17 +164,16 @@ func (d *devCluster) prepare(ctx context.Context, opts devOptions) (err error) {
 	if err != nil {
 		return err
 	}
-	if err := d.openSoftHSMIfUsed(); err != nil {
+	if err := d.openSoftHSMIfUsed(opts.deviceKinds); err != nil {
 		return err
 	}
 	for i := range count {
-		name := fmt.Sprintf("node-%d", i+1)
-		n := &devNode{number: i + 1, name: name, dir: filepath.Join(d.dir, name), infof: d.app.Infof}
+		n := d.newNode(fmt.Sprintf("node-%d", i+1), i+1)
 		createDevice := n.softDevice
-		if d.deviceKinds[i%len(d.deviceKinds)] == pkcs11.Kind {
+		if opts.deviceKinds[i%len(opts.deviceKinds)] == pkcs11.Kind {
 			createDevice = func() (deviceURIs, error) { return d.softHSM.createNodeTokens(ctx, n.name) }
 		}
-		if err := n.prepare(filepath.Join(d.dir, "seal", fmt.Sprint(i+1)), ports[i], createDevice); err != nil {
+		if err := n.prepare(ports[i], createDevice); err != nil {
 			return err
 		}
 		d.nodes = append(d.nodes, n)
@@ -247,9 +182,9 @@ func (d *devCluster) prepare(ctx context.Context, opts devOptions) (err error) {
 }
 
 // openSoftHSMIfUsed opens the SoftHSM2 directory if it exists or if --device includes pkcs11.
-func (d *devCluster) openSoftHSMIfUsed() (err error) {
+func (d *devCluster) openSoftHSMIfUsed(deviceKinds []string) (err error) {
 	dir := filepath.Join(d.dir, "softhsm")
-	if _, err := os.Stat(dir); err != nil && !slices.Contains(d.deviceKinds, pkcs11.Kind) {
+	if _, err := os.Stat(dir); err != nil && !slices.Contains(deviceKinds, pkcs11.Kind) {
 		return nil
 	}
 	if d.softHSM, err = OpenSoftHSM(dir); err != nil {
@@ -300,35 +235,5 @@ func (d *devCluster) reportExits(ctx context.Context) {
 			d.app.Infof("%s has exited (%v); to restart it, run nodectl run --config %s",
 				n.name, cmp.Or[any](n.exitErr, "exit status 0"), words.ShellQuote(n.configPath))
 		}
-	}
-}
-
-// shutdownTimeout is how long the nodes may take to shut down.
-const shutdownTimeout = 10 * time.Second
-
-// stop terminates the nodes that this process started, and waits for them to exit. It kills
-// those that are still running after shutdownTimeout.
-func (d *devCluster) stop() {
-	for _, n := range d.nodes {
-		n.signal(unix.SIGTERM)
-	}
-	ctx, cancel := context.WithTimeout(context.Background(), shutdownTimeout)
-	defer cancel()
-	for _, n := range d.nodes {
-		if !n.isChild() {
-			continue
-		}
-		select {
-		case <-n.exited:
-		case <-ctx.Done():
-		}
-		select { // after the timeout, the select above may ignore that the node has exited
-		case <-n.exited:
-		default:
-			d.app.Infof("%s did not shut down in time; killing it", n.name)
-			n.signal(unix.SIGKILL)
-			<-n.exited
-		}
-		n.cleanUp()
 	}
 }

@@ -16,7 +16,6 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/clustercmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/daemon"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
@@ -170,15 +169,9 @@ func TestAFirstStartThatFailsLeavesNothing(t *testing.T) {
 // If a node's API has a separate address, a client that asks at the other one is told so.
 func TestAClientAtThePortForNodesIsToldSo(t *testing.T) {
 	m := newMachine(t)
-	separate, err := devcmd.FreeAddress()
-	if err != nil {
-		t.Fatal(err)
-	}
+	separate := proctest.FreeAddress(t)
 	m.start("--seal-source", m.newSeal("seal"), "--api-listen", separate)
-	gone, err := devcmd.FreeAddress()
-	if err != nil {
-		t.Fatal(err)
-	}
+	gone := proctest.FreeAddress(t)
 	ask := func(addresses ...string) error {
 		c, err := client.New(client.Config{Addresses: addresses, Members: []string{strings.Repeat("ab", 32)}})
 		if err != nil {

@@ -15,7 +15,6 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -45,10 +44,7 @@ func newMachine(t *testing.T) *machine {
 	if err != nil {
 		t.Fatal(err)
 	}
-	listen, err := devcmd.FreeAddress()
-	if err != nil {
-		t.Fatal(err)
-	}
+	listen := proctest.FreeAddress(t)
 	m := &machine{t: t, dir: dir, data: filepath.Join(dir, "data"), listen: listen, stop: func() int { return 0 }}
 	umask := syscall.Umask(0o077) // as the daemon sets it, for the whole process
 	t.Cleanup(func() {

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"crypto"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -96,28 +97,19 @@ func (d *devCluster) awaitQuorum(ctx context.Context) (status api.Status, err er
 	return status, err
 }
 
-// runSetupPlan prepares the nodes, and runs or resumes the plan of nodectl cluster setup. The cluster gets no escrow,
-// and its only operator needs no dual control.
-func (d *devCluster) runSetupPlan(ctx context.Context) (err error) {
-	publicKey := d.operatorKey + ".pub"
-	setup := operator.Setup{Name: "dev", NoEscrow: true, NoDualControl: true, Reason: "a development cluster"}
-	if setup.People, err = d.app.ReadOperators(ctx, []string{publicKey}); err != nil {
-		return err
-	}
+// runSetupPlan prepares the nodes, and runs or resumes the plan of nodectl cluster setup.
+func (d *devCluster) runSetupPlan(ctx context.Context) error {
 	for _, n := range d.nodes {
-		code, err := d.nodectlContext(ctx, "unix:"+n.socket, "node", "prepare", "--operator", publicKey)
-		if err != nil {
+		if err := d.prepareToJoin(ctx, n, "--operator", d.operatorPublicKey()); err != nil {
 			return err
 		}
-		setup.Nodes = append(setup.Nodes, strings.TrimSpace(code))
 	}
-
-	op, err := d.dialOperator(setup.Nodes[0])
+	op, err := d.dialOperator()
 	if err != nil {
 		return err
 	}
 	defer op.Close()
-	plan, err := op.PlanSetup(ctx, setup)
+	plan, err := d.planSetup(ctx, op, "dev")
 	if err != nil {
 		return err
 	}
@@ -127,39 +119,66 @@ func (d *devCluster) runSetupPlan(ctx context.Context) (err error) {
 	return op.FollowPlan(ctx, plan, operator.PlanOptions{Folder: d.dir})
 }
 
-// dialOperator connects as the cluster's operator, who confirms every question. Until the plan has written the cluster
-// file, it connects to the node that firstCode identifies.
-func (d *devCluster) dialOperator(firstCode string) (*operator.Operator, error) {
-	content, err := os.ReadFile(d.operatorKey)
+func (d *devCluster) operatorPublicKey() string { return d.operatorKey + ".pub" }
+
+// prepareToJoin runs nodectl node prepare with flags at n, and records the node code that it prints.
+func (d *devCluster) prepareToJoin(ctx context.Context, n *devNode, flags ...string) error {
+	code, err := d.nodectlContext(ctx, "unix:"+n.socket, append([]string{"node", "prepare"}, flags...)...)
+	if err != nil {
+		return err
+	}
+	n.code, err = nodecode.Parse(strings.TrimSpace(code))
+	return err
+}
+
+// planSetup drafts the plan that forms a cluster of the prepared nodes. The cluster gets no escrow, and its only
+// operator needs no dual control.
+func (d *devCluster) planSetup(ctx context.Context, op *operator.Operator, name string) (*operator.Plan, error) {
+	people, err := d.app.ReadOperators(ctx, []string{d.operatorPublicKey()})
 	if err != nil {
 		return nil, err
 	}
-	defer secret.Wipe(content)
+	setup := operator.Setup{
+		Name: name, People: people, NoEscrow: true, NoDualControl: true, Reason: "a development cluster",
+	}
+	for _, n := range d.nodes {
+		setup.Nodes = append(setup.Nodes, n.code.String())
+	}
+	return op.PlanSetup(ctx, setup)
+}
+
+// dialOperator connects as the cluster's operator, who confirms every question. Until the plan has written the cluster
+// file, it connects to the first node, which must be prepared.
+func (d *devCluster) dialOperator() (_ *operator.Operator, err error) {
 	config := operator.Config{Path: d.clusterFile, Confirm: confirmAll}
-	if config.Signer, err = client.ParseKey(content); err != nil {
+	if config.Signer, err = d.readOperatorKey(); err != nil {
 		return nil, err
 	}
 	if _, err := os.Stat(d.clusterFile); !errors.Is(err, os.ErrNotExist) {
 		return operator.Dial(config)
 	}
-	return dialPreparedNode(config, firstCode)
+	if config.Client, err = d.nodes[0].dial(config.Signer); err != nil {
+		return nil, err
+	}
+	return operator.New(config), nil
 }
 
 func confirmAll(context.Context, operator.Question) error { return nil }
 
-// dialPreparedNode returns an Operator that is connected to the node with this code, which is in no cluster yet.
-func dialPreparedNode(config operator.Config, nodeCode string) (*operator.Operator, error) {
-	code, err := nodecode.Parse(nodeCode)
+func (d *devCluster) readOperatorKey() (crypto.Signer, error) {
+	content, err := os.ReadFile(d.operatorKey)
 	if err != nil {
 		return nil, err
 	}
-	config.Client, err = client.New(client.Config{
-		Addresses: []string{code.Address}, Members: []string{code.Fingerprint.String()}, Key: config.Signer,
+	defer secret.Wipe(content)
+	return client.ParseKey(content)
+}
+
+// dial returns a client that authenticates with key, and connects only to n. The node must have been prepared.
+func (n *devNode) dial(key crypto.Signer) (*client.Client, error) {
+	return client.New(client.Config{
+		Addresses: []string{n.code.Address}, Members: []string{n.code.Fingerprint.String()}, Key: key,
 	})
-	if err != nil {
-		return nil, err
-	}
-	return operator.New(config), nil
 }
 
 func (d *devCluster) status() (status api.Status, err error) {

@@ -25,6 +25,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/cluster/nodecode"
 )
 
 const (
@@ -41,7 +42,9 @@ type devNode struct {
 	number              int
 	name, dir           string
 	configPath, pidPath string
+	sealPath            string // the file with the node's seal secret
 	listen, socket      string
+	code                nodecode.Code // the node code, once the node is prepared to join
 	infof               func(format string, args ...any)
 	oldRoot             string            // the cluster's directory before it was moved, or ""
 	settings            map[string]string // content of config.yaml, with paths for the current directory
@@ -53,11 +56,11 @@ type devNode struct {
 
 // prepare loads the node's configuration, and adjusts its paths if the cluster's directory has been moved.
 // If there is no configuration, it passes its arguments to create.
-func (n *devNode) prepare(sealPath string, port int, createDevice func() (deviceURIs, error)) error {
+func (n *devNode) prepare(port int, createDevice func() (deviceURIs, error)) error {
 	n.configPath, n.pidPath = filepath.Join(n.dir, "config.yaml"), filepath.Join(n.dir, "pid")
 	content, err := os.ReadFile(n.configPath)
 	if errors.Is(err, fs.ErrNotExist) {
-		return n.create(sealPath, port, createDevice)
+		return n.create(port, createDevice)
 	}
 	if err != nil {
 		return err
@@ -80,12 +83,12 @@ func (n *devNode) prepare(sealPath string, port int, createDevice func() (device
 
 // create sets up a new node's directory, device and configuration, and the seal secret file if it is missing.
 // The seal secret is the key under which the node encrypts its secrets on disk.
-func (n *devNode) create(sealPath string, port int, createDevice func() (deviceURIs, error)) error {
+func (n *devNode) create(port int, createDevice func() (deviceURIs, error)) error {
 	if err := os.MkdirAll(n.dir, 0o700); err != nil {
 		return err
 	}
-	if _, err := os.Stat(sealPath); errors.Is(err, fs.ErrNotExist) {
-		if err := GenerateSealFile(sealPath); err != nil {
+	if _, err := os.Stat(n.sealPath); errors.Is(err, fs.ErrNotExist) {
+		if err := GenerateSealFile(n.sealPath); err != nil {
 			return err
 		}
 	}
@@ -100,7 +103,7 @@ func (n *devNode) create(sealPath string, port int, createDevice func() (deviceU
 	}
 	n.settings = map[string]string{
 		"name": n.name, "dir": filepath.Join(n.dir, "data"), "listen": n.listen, "socket": n.socket,
-		"pid-file": n.pidPath, "device": uris.device, "seal-source": "file:" + sealPath,
+		"pid-file": n.pidPath, "device": uris.device, "seal-source": "file:" + n.sealPath,
 	}
 	if uris.scratch != "" {
 		n.settings["scratch"] = uris.scratch

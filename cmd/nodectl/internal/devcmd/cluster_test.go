@@ -28,7 +28,7 @@ func TestStopReportsOnlyKilledNodes(t *testing.T) {
 		for range 30 {
 			d.nodes = append(d.nodes, &devNode{name: "quick", dir: ".", command: exited, exited: done})
 		}
-		d.stop()
+		d.stop(d.nodes...)
 		if got := log.String(); !strings.Contains(got, "slow") || strings.Contains(got, "quick") {
 			t.Errorf("got %q, want only the slow node", got)
 		}
