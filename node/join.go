@@ -324,7 +324,7 @@ func (n *Node) Init(ctx context.Context, options InitOptions) (dkek.ClusterID, e
 	// The cluster now exists, so a failed upgrade must not fail Init. The status shows that it is outstanding.
 	if err := n.local.UpgradeNewCluster(ctx); err != nil {
 		n.local.Logger().Info("the cluster was created, but its newest features are not enabled yet: "+
-			"run nodectl cluster status to see what is needed", "reason", err)
+			"the cluster's status shows what is needed", "reason", err)
 	}
 	return command.Cluster, nil
 }

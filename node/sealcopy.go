@@ -9,7 +9,9 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/operr"
@@ -39,14 +41,14 @@ func (n *Node) CheckSeal(copied *hsm.Secret) error {
 		return &api.Error{Code: api.CodeWrongState,
 			Message: "the supplied secret does not match the seal secret of this node, which is already unsealed: " +
 				"nothing was changed",
-			Hint: "to change the seal secret, run nodectl device reseal"}
+			Hint: hints.For(cause.SealSecretDiffers)}
 	}
 
 	// resealFile exists during an unfinished reseal. A matching copy may then be of the secret that is being replaced.
 	if _, err := n.local.Files().Read(resealFile); !errors.Is(err, fs.ErrNotExist) {
 		return &api.Error{Code: api.CodeConflict,
 			Message: "the check of this copy was not recorded, because a change of the seal secret is unfinished",
-			Hint:    "repeat nodectl device reseal with the same two secrets, then check a copy of the new secret"}
+			Hint:    hints.For(cause.ResealUnfinished)}
 	}
 	now := n.local.Now().UTC()
 	if err := n.saveSealCopyTime(&now); err != nil {

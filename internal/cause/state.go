@@ -32,4 +32,14 @@ const (
 	TooManyChanges Kind = "too_many_changes"
 	// The key has no certificate.
 	NoCertificateStored Kind = "no_certificate_stored"
+	// key, approvals: the key's rule requires more approvals than the policy would.
+	PolicyBelowRule Kind = "policy_below_rule"
+	// Without an operator, a key would have too few approvers.
+	ApproverNeeded Kind = "approver_needed"
+	// A login's role is unknown, or its JWT cannot be verified.
+	LoginUnverified Kind = "login_unverified"
+	// No stored key of a login's issuer verifies a JWT.
+	IssuerKeysOutdated Kind = "issuer_keys_outdated"
+	// No client has the token.
+	TokenUnknown Kind = "token_unknown"
 )

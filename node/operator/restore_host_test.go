@@ -197,7 +197,7 @@ func TestAHostsSnapshotOnNewServersIsNotDiscarded(t *testing.T) {
 		s.inTurn(func(ctx context.Context, f *founder) error {
 			ctx, cancel := context.WithTimeout(ctx, 2*time.Minute)
 			defer cancel()
-			if err := s.restoreOnce(ctx, f); f == s.people[0] && !strings.Contains(fmt.Sprint(err), "--trust") {
+			if err := s.restoreOnce(ctx, f); f == s.people[0] && !strings.Contains(fmt.Sprint(err)+operator.Hint(err), "--trust") {
 				t.Errorf("the newer state in the log was not noticed: %v", err)
 			}
 			return nil

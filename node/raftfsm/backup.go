@@ -53,8 +53,7 @@ func (f *FSM) Backup(ctx context.Context, w io.Writer) error {
 	}
 	for number, count := range f.keys.countByVersion() {
 		if versionState := f.versionState(number); versionState != fsm.Enabled {
-			f.logger.Warn("raftfsm: the backup has data keys that cannot be unwrapped, so LoadBackup would refuse it: "+
-				"see nodectl cluster status",
+			f.logger.Warn("raftfsm: the backup has data keys that cannot be unwrapped, so LoadBackup would refuse it",
 				"key", f.config.Key, "version", number, "state", versionState.String(), "data_keys", count)
 		}
 	}

@@ -20,4 +20,11 @@ var stateAdvice = table{
 	cause.TooManyChanges: "this limit applies to the cluster's whole lifetime; to exceed it, " +
 		"move the keys to a new cluster (nodectl key import-backup)",
 	cause.NoCertificateStored: "store one with nodectl key certificate set",
+	cause.PolicyBelowRule:     "first run nodectl key rule set %s --approvals %d",
+	cause.ApproverNeeded: "change its rule first, or run nodectl operator remove with --rules and --with. " +
+		"If the operator's key is stolen or lost, run nodectl operator remove with --stolen",
+	cause.LoginUnverified:    "an operator can check with nodectl client list and nodectl cluster diagnose",
+	cause.IssuerKeysOutdated: "if the issuer has a new key, see nodectl client set --help",
+	cause.TokenUnknown: "check that the token is complete and from this cluster; " +
+		"operators issue tokens with nodectl client add",
 }

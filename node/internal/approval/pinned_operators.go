@@ -304,7 +304,7 @@ func (p *PinnedOperators) Start(membership *local.Membership) {
 			if err := p.verifyAndPin(p.node.View()); err != nil {
 				p.node.Logger().Error(
 					"pins: cannot accept a change of operators; this node will not release its DKEK share for the "+
-						"new operators; run nodectl cluster diagnose",
+						"new operators; "+hints.For(cause.Undiagnosed),
 					"reason", err)
 			}
 		}

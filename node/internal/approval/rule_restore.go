@@ -8,7 +8,9 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
@@ -74,8 +76,7 @@ func RuleNotRestoredError(name string) error {
 		Code: api.CodeNoQuorum,
 		Message: fmt.Sprintf(
 			"the approval rule of key %s was missing from the restored backup and is not reinstated yet", name),
-		Hint: "try again; if the backup has a low command version, all members must be running first: " +
-			"see nodectl cluster status",
+		Hint: "try again; " + hints.For(cause.MembersMayBeDown),
 	}
 }
 
@@ -96,8 +97,7 @@ func (r *PinnedRules) RestoreIfMissing(ctx context.Context, view *fsm.View, name
 		return &fsm.Error{
 			Code: fsm.NotAllowed,
 			Message: fmt.Sprintf(
-				"the approval rule of key %s is stored on this node but missing from the cluster state: "+
-					"see nodectl cluster status", name),
+				"the approval rule of key %s is stored on this node but missing from the cluster state", name),
 		}
 	}
 

@@ -19,7 +19,9 @@ import (
 	"sync"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/cluster/plandoc"
 )
 
@@ -233,6 +235,6 @@ func apiError(code api.Code, format string, args ...any) *api.Error {
 
 func notFound(id string) error {
 	err := apiError(api.CodeNotFound, "this node has no plan %.64q", id)
-	err.Hint = "run nodectl ceremony list; after a node restart, a plan reappears when its author's command runs"
+	err.Hint = hints.For(cause.PlanNotOnNode)
 	return err
 }

@@ -2,12 +2,13 @@ package ceremony
 
 import (
 	"context"
-	"fmt"
 	"slices"
 	"strings"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
+	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
 // This file decides whether it is safe to activate a new sharing, that is, to make it the current one.
@@ -76,9 +77,7 @@ func (m *Manager) checkAllHoldersAvailable(ctx context.Context, view *fsm.View, 
 	if len(unavailable) == 0 {
 		return nil
 	}
-	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-		"a drill of the new DKEK shares (epoch %d) requires all holders, but these are unavailable: %s: "+
-			"bring them back, or reshare without them (nodectl cluster change --reshare --holder NODE). "+
-			"To test the current shares, run nodectl dkek drill --in-force",
-		staged.Plan.Epoch, strings.Join(unavailable, ", "))}
+	return cause.NewHoldersUnavailable.Wrap(local.WrongState(
+		"a drill of the new DKEK shares (epoch %d) requires all holders, but these are unavailable: %s",
+		staged.Plan.Epoch, strings.Join(unavailable, ", ")))
 }

@@ -7,9 +7,11 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/marker"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/causes"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/text"
@@ -35,9 +37,8 @@ func resolveHoldersAndThreshold(view *fsm.View, options Options) ([]dkek.Holder,
 	}
 	if len(options.Holders) > 0 && len(holders) != len(options.Holders) {
 		return nil, 0, &fsm.Error{
-			Code: fsm.NotFound,
-			Message: "each share holder must be a cluster member and must be listed only once: " +
-				"compare the names with nodectl cluster status",
+			Code:    fsm.NotFound,
+			Message: "each share holder must be a cluster member and must be listed only once",
 		}
 	}
 	if len(holders) > dkek.MaxHolders {
@@ -52,8 +53,7 @@ func resolveHoldersAndThreshold(view *fsm.View, options Options) ([]dkek.Holder,
 			Code: api.CodeBadRequest,
 			Message: "the holders cannot default to all members, because the current DKEK shares were dealt without " +
 				strings.Join(omitted, ", "),
-			Hint: "specify the holders, or use nodectl cluster change, which keeps the current ones; " +
-				"if that member was replaced, run nodectl cluster remove " + omitted[0],
+			Hint: hints.For(cause.HoldersAmbiguous, omitted[0]),
 		}
 	}
 

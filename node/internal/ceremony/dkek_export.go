@@ -9,7 +9,9 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/share"
@@ -140,8 +142,8 @@ func (m *Manager) authoriseShareExport(view *fsm.View) (*approval.VerifiedCeremo
 		// request that the operators signed.
 		switch localTime := node.Now().UnixMilli(); {
 		case verified.Request.Kind != fsm.CeremonyExport || !slices.Contains(verified.Request.Quorum, node.ID()):
-			return nil, &fsm.Error{Code: fsm.NotAllowed, Message: "the approved export does not include this node: " +
-				"run nodectl ceremony show ID to see which nodes write the share files"}
+			return nil, cause.WriterIsOtherNode.Wrap(&fsm.Error{Code: fsm.NotAllowed,
+				Message: "the approved export does not include this node"}, row.ID)
 		case max(view.Time(), localTime) > verified.Request.Expires:
 			return nil, node.ExpiredError(view, "ceremony "+row.ID.String(), verified.Request.Expires)
 		case row.Written()[node.ID()]: // Written returns the set of nodes that have recorded a file
@@ -154,10 +156,7 @@ func (m *Manager) authoriseShareExport(view *fsm.View) (*approval.VerifiedCeremo
 		}
 		return verified, nil
 	}
-	return nil, &fsm.Error{
-		Code:    fsm.NotFound,
-		Message: "no open DKEK export includes " + node.Name() + ": an operator must first run nodectl dkek export",
-	}
+	return nil, cause.ExportNotOpen.Wrap(local.NotFound("no open DKEK export includes %s", node.Name()))
 }
 
 // RecordFileWritten commits the SHA-256 of a file from this node, once the file has been saved. In
@@ -200,7 +199,7 @@ func (r *runner) stepDKEKExport(ctx context.Context, _ *fsm.View, row *fsm.Cerem
 	written := row.Written()
 	switch {
 	case slices.Contains(req.Quorum, r.node.ID()) && !written[r.node.ID()]:
-		r.setActivity("waiting for the share file to be saved: run nodectl dkek export FILE on this node")
+		r.setActivity("waiting for the share file to be saved: " + hints.For(cause.ShareFileUnsaved))
 	case len(written) < len(req.Quorum):
 		r.setActivity("waiting for the other holders' files")
 	case r.node.IsLeader():

@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -219,13 +220,12 @@ func (m *Manager) findShareFileCeremony(view *fsm.View) (*fsm.Ceremony, *fsm.Cer
 		}
 	}
 
-	description, command := "import", "setup"
+	description, kind := "import", cause.NoImportOpen
 	if _, hasDKEK := view.ProvenSharing(); hasDKEK {
-		description, command = "reshare from share files", "change"
+		description, kind = "reshare from share files", cause.NoReshareOpen
 	}
-	return nil, nil, &fsm.Error{Code: fsm.NotFound, Message: fmt.Sprintf(
-		"no open %s expects shares at %s: an operator must first run nodectl cluster %s --at %[2]s",
-		description, m.node.Name(), command)}
+	name := m.node.Name()
+	return nil, nil, kind.Wrap(local.NotFound("no open %s expects shares at %s", description, name), name)
 }
 
 // dealEnteredSecret splits the XOR of the entered shares into sub-shares, and stores them for the
@@ -236,8 +236,8 @@ func (m *Manager) dealEnteredSecret(view *fsm.View, verified *approval.VerifiedC
 	defer m.mu.Unlock()
 	sharing, ok := view.Sharing(verified.Request.Plan.Epoch, verified.Request.Plan.Attempt)
 	if !ok || hasDealingFrom(sharing, m.node.ID()) || m.dealtSubShares[verified.Request.Ceremony] != nil {
-		return &fsm.Error{Code: fsm.Exists, Message: m.node.Name() + " already has its shares for this ceremony, " +
-			"and they cannot be entered again: follow its progress with nodectl ceremony watch ID"}
+		message := m.node.Name() + " already has its shares for this ceremony, and they cannot be entered again"
+		return cause.SharesEntered.Wrap(&fsm.Error{Code: fsm.Exists, Message: message}, verified.Request.Ceremony)
 	}
 	subShares, err := dkek.Deal(verified.Request.Plan, m.node.ID(), secret)
 	if err != nil {

@@ -8,6 +8,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
@@ -45,10 +46,9 @@ func (m *Manager) checkNoUnapprovedDrill(view *fsm.View, target dkek.NodeID) err
 	for row := range view.OpenCeremonies() {
 		isUnapprovedDrill := row.Kind == fsm.CeremonyDrill && row.Approved == 0
 		if isUnapprovedDrill && slices.Contains(row.Recipients, target) { // a drill runs at its only recipient
-			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-				"a drill at %s is already waiting for approvals: approve it (nodectl approve %v), "+
-					"cancel it (nodectl ceremony deny %[2]v), or choose another node (--node)",
-				m.memberNameOrID(view, target), row.ID)}
+			return cause.DrillAlreadyOpen.Wrap(local.WrongState(
+				"a drill at %s is already waiting for approvals in ceremony %v", m.memberNameOrID(view, target), row.ID),
+				row.ID)
 		}
 	}
 	return nil

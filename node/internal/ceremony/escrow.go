@@ -11,7 +11,9 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/phrase"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/share"
@@ -148,7 +150,7 @@ func (r *runner) stepEscrow(ctx context.Context, view *fsm.View, row *fsm.Ceremo
 		r.setActivity("waiting for the nodes that generate the shares")
 	case len(pendingHere) > 0:
 		r.setActivity("waiting for the escrow files of " + strings.Join(pendingHere, ", ") +
-			" to be saved: run nodectl dkek escrow DIR on this node")
+			" to be saved: " + hints.For(cause.EscrowFilesUnsaved))
 	case len(pending) > 0:
 		r.setActivity("waiting for the other nodes' files")
 	case r.node.IsLeader():
@@ -274,15 +276,14 @@ func (m *Manager) AuthoriseEscrowFile(
 		return nil, nil, fsm.EscrowPerson{}, err
 	}
 	if verified.Request.Kind != fsm.CeremonyEscrow {
-		return refuse(fsm.NotAllowed, "ceremony %v is a %s, not an escrow: "+
-			"find the escrow's ID with nodectl ceremony list", id, verified.Request.Kind)
+		return refuse(fsm.NotAllowed, "ceremony %v is a %s, not an escrow", id, verified.Request.Kind)
 	}
 	person, ok := verified.Request.Escrow.Person(name)
 	if !ok || person.Writer != writer {
-		return refuse(fsm.NotAllowed,
-			"the approved escrow includes no file for %.80q at node %s: "+
-				"run nodectl ceremony show ID to see which node writes each person's file",
+		message := fmt.Sprintf("the approved escrow includes no file for %.80q at node %s",
 			name, m.memberNameOrID(view, writer))
+		return nil, nil, fsm.EscrowPerson{},
+			cause.WriterIsOtherNode.Wrap(&fsm.Error{Code: fsm.NotAllowed, Message: message}, id)
 	}
 	if max(view.Time(), m.node.Now().UnixMilli()) > verified.Request.Expires {
 		return nil, nil, person, m.node.ExpiredError(view, "ceremony "+id.String(), verified.Request.Expires)

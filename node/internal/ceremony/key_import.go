@@ -141,8 +141,7 @@ func lookupKeyImport(view *fsm.View, id fsm.CeremonyID) (*fsm.Ceremony, *fsm.Cer
 		return nil, nil, local.CeremonyNotFound(id)
 	}
 	if row.Kind != fsm.CeremonyKeyImport {
-		return nil, nil, local.BadRequest("ceremony %v is a %s, not a key import: "+
-			"find the import's ID with nodectl ceremony list", id, row.Kind)
+		return nil, nil, local.BadRequest("ceremony %v is a %s, not a key import", id, row.Kind)
 	}
 	request, err := fsm.ParseCeremonyRequest(row.Open)
 	return row, request, err

@@ -10,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/survey"
@@ -180,12 +181,10 @@ func refuseMarkers(req *fsm.CeremonyRequest) error {
 	// With --accept-outage, the nodectl of 0.8.0 sets the field where it applies, but also adds the marker to every
 	// step of a rekey. The marker permits nothing in a rewrap.
 	if req.AcceptsOutage() && !req.AcceptOutage && req.Kind != fsm.CeremonyRewrap {
-		return local.BadRequest("a reason cannot accept an outage: remove [outage accepted] from it, " +
-			"and use nodectl cluster change --rekey --accept-outage")
+		return cause.OutageInReason.Wrap(local.BadRequest("a reason cannot accept an outage"))
 	}
 	if len(req.NotLostSerials()) > len(req.NotLost) {
-		return local.BadRequest("a reason cannot declare that a device is not lost: " +
-			"upgrade all nodes and nodectl, run nodectl cluster upgrade, and use --not-lost SERIAL")
+		return cause.NotLostInReason.Wrap(local.BadRequest("a reason cannot declare that a device is not lost"))
 	}
 	return nil
 }

@@ -6,6 +6,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/survey"
 )
@@ -27,10 +28,7 @@ const defaultDrillSampleSize = 10
 func (m *Manager) OpenCreate(ctx context.Context, options Options) (*Info, error) {
 	fill := func(ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
 		if _, hasDKEK := view.ProvenSharing(); hasDKEK {
-			return &fsm.Error{
-				Code:    fsm.WrongState,
-				Message: "the cluster already has a DKEK: to replace it, run nodectl cluster change --rekey",
-			}
+			return cause.DKEKExists.Wrap(local.WrongState("the cluster already has a DKEK"))
 		}
 		var err error
 		req.Plan, err = planGeneratedDKEK(view, options)
@@ -104,13 +102,8 @@ func (m *Manager) planProvision(ctx context.Context, view *fsm.View, req *fsm.Ce
 	if former, rekeying := view.FormerSharing(); rekeying && !wantsNewDKEK && view.NeedsFormer() {
 		source = former
 		if err := m.checkSharesAvailable(ctx, former); err != nil {
-			return &fsm.Error{
-				Code: fsm.WrongState,
-				Message: "the keys still require the former DKEK, but too few of its share holders respond: " +
-					"bring them back. If you cannot, provision the new DKEK instead. " +
-					"The device then cannot load the keys until they are rewrapped. To accept that, " +
-					"run nodectl device replace --new-dkek --node NODE --reason TEXT",
-			}
+			return cause.FormerHoldersDown.Wrap(local.WrongState(
+				"the keys still require the former DKEK, but too few of its share holders respond"))
 		}
 	}
 
@@ -172,11 +165,7 @@ func (m *Manager) checkDrillCanSucceed(ctx context.Context, view *fsm.View, sour
 		return m.checkAllHoldersAvailable(ctx, view, sharing)
 	}
 	if view.NeedsFormer() { // keys still depend on the former DKEK
-		return &fsm.Error{
-			Code: fsm.WrongState,
-			Message: "cannot run a drill until the keys are rewrapped under the new DKEK: " +
-				"run nodectl cluster change --rekey",
-		}
+		return cause.RekeyDue.Wrap(local.WrongState("cannot run a drill until the keys are rewrapped under the new DKEK"))
 	}
 
 	// A drill can wait for holders that are merely unreachable, so it is refused only if shares are lost.

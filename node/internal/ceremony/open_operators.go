@@ -5,8 +5,11 @@ import (
 	"fmt"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
+	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
 // OpenOperatorChange opens a ceremony that replaces the operators, the number of required approvals
@@ -43,9 +46,9 @@ func checkRulesStayBacked(view *fsm.View, approvals int) error {
 	}
 	for record := range view.NewestRules() {
 		if rule := record.Rule; rule.Approvals > approvals && rule.Spare(view.Approvers(rule, set), set) >= 0 {
-			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-				"the policy cannot require fewer approvals than the %d of key %s, whose rule could then be bypassed: "+
-					"first run nodectl key rule set %[2]s --approvals %d", rule.Approvals, record.Name, approvals)}
+			return cause.PolicyBelowRule.Wrap(local.WrongState(
+				"the policy cannot require fewer approvals than the %d of key %s, whose rule could then be bypassed",
+				rule.Approvals, record.Name), record.Name, approvals)
 		}
 	}
 	return nil
@@ -60,10 +63,10 @@ func checkRulesKeepApprovers(view *fsm.View, operators []fsm.Operator) error {
 		rule := record.Rule
 		worksUnder := func(set fsm.OperatorSet) bool { return rule.Spare(view.Approvers(rule, set), set) >= 0 }
 		if worksUnder(cluster.Operators) && !worksUnder(next) {
-			return &api.Error{Code: api.CodeWrongState, Cause: api.CauseTooFewApprovers, Message: fmt.Sprintf(
-				"key %s requires approval by %s, and would be left with too few approvers: change its rule first, "+
-					"or run nodectl operator remove with --rules and --with. If the operator's key is stolen or lost, "+
-					"run nodectl operator remove with --stolen", record.Name, rule)}
+			return &api.Error{Code: api.CodeWrongState, Cause: api.CauseTooFewApprovers,
+				Message: fmt.Sprintf("key %s requires approval by %s, and would be left with too few approvers",
+					record.Name, rule),
+				Hint: hints.For(cause.ApproverNeeded)}
 		}
 	}
 	return nil

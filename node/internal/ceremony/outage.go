@@ -8,9 +8,12 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
+	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
 // After a rekey, each device that has the former DKEK must be provisioned with the new one, which
@@ -77,7 +80,7 @@ func (r *runner) checkOutageBeforeErase(ctx context.Context, req *fsm.CeremonyRe
 	if outageErr, ok := errors.AsType[*fsm.Error](err); ok && !facts.Hosted {
 		// The message ends with the command that accepts the outage. While this ceremony is open, that
 		// command would only wait for the ceremony, so the operator has to deny the ceremony first.
-		outageErr.Message += ", after running nodectl ceremony deny " + r.id.String()
+		outageErr.Message += ", " + hints.For(cause.OutageWhileOpen, r.id)
 	}
 	return err
 }
@@ -102,9 +105,9 @@ func checkEscrowNotDue(facts safety.Facts, target dkek.NodeID) error {
 	if i < 0 || !facts.EscrowDue() {
 		return nil
 	}
-	return &fsm.Error{Code: fsm.WrongState, Message: "the device of " + facts.Devices[i].Name +
-		" cannot be erased until the new DKEK has an escrow, because people have files of the former DKEK only: " +
-		"run nodectl dkek escrow, or pass each person's .person file to nodectl cluster change --rekey"}
+	return cause.EscrowOutdated.Wrap(local.WrongState(
+		"the device of %s cannot be erased until the new DKEK has an escrow, "+
+			"because people have files of the former DKEK only", facts.Devices[i].Name))
 }
 
 // checkEarlierRefills makes a plan's provision wait until the devices that were erased earlier have their keys back.

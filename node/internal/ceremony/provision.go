@@ -163,8 +163,7 @@ func (m *Manager) loadProvisionQuorum(id fsm.CeremonyID, plan *dkek.Plan) ([]dke
 	record, err := m.readProvisionRecord()
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		m.node.Logger().Warn("ceremony: cannot read the record of which shares were used to provision the device, "+
-			"so the ceremony will fail, although the device has the DKEK; "+
-			"nodectl ceremony show ID reports what to do next",
+			"so the ceremony will fail, although the device has the DKEK; its result states what to do next",
 			"file", provisionRecordFile, "reason", err)
 	}
 	if err != nil || record.Ceremony != id || len(record.Quorum) != plan.Threshold {

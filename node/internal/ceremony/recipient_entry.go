@@ -8,6 +8,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
@@ -148,9 +149,8 @@ func (m *Manager) selectTargetDevice(ctx context.Context, req PrepareRequest) (h
 	info, err := m.device.Info(ctx)
 	if err != nil {
 		name := m.node.Name()
-		return info, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-			"the device of %s does not respond: %s: repair or replace it; see nodectl device info --node %s",
-			name, api.Plain(hints.Explain(err)), name)}
+		return info, cause.DeviceUnresponsive.Wrap(
+			local.WrongState("the device of %s does not respond: %s", name, api.Plain(hints.Explain(err))), name)
 	}
 	if req.KeyImport {
 		return info, nil
@@ -219,20 +219,14 @@ func (m *Manager) checkDeviceNeedsDKEK(ctx context.Context) error {
 		return nil
 	}
 	if err := m.device.CheckNotLocked(ctx); err != nil {
-		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-			"the device of %s is locked, but may still hold its keys: "+
-				"on that node, run nodectl device enter pin or nodectl device pin unblock. "+
-				"Only if both PIN and SO-PIN are lost, stop the node, "+
-				"erase the device by hand (delete a software device's file, or reset a token with its own tool), "+
-				"start the node and try again (%.200s)",
-			m.node.Name(), api.Plain(hints.Explain(err)))}
+		return cause.DeviceLockedWithKeys.Wrap(local.WrongState(
+			"the device of %s is locked, but may still hold its keys (%.200s)", m.node.Name(), api.Plain(err.Error())))
 	}
 	if !m.device.HasDKEK(ctx, current.KCV) {
 		return nil
 	}
-	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-		"the device of %s already has the DKEK; to reprovision it, first run nodectl device wipe --node %[1]s; "+
-			"to drop a lost node's share, run nodectl cluster change --reshare", m.node.Name())}
+	name := m.node.Name()
+	return cause.AlreadyProvisioned.Wrap(local.WrongState("the device of %s already has the DKEK", name), name)
 }
 
 // requestEntries obtains an entry from each recipient, and returns the entries in the same order. It

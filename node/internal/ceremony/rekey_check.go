@@ -243,8 +243,7 @@ func (m *Manager) findRekeyObstacles(
 
 	// Every current holder takes part in dealing the new DKEK.
 	available := m.queryAvailableHolders(ctx, current)
-	remedy := "bring it back, or remove it with nodectl cluster change --remove NODE; " +
-		"if it has only lost its share, run nodectl cluster change --reshare"
+	remedy := hints.For(cause.HolderUnavailable)
 	if len(available) < current.Plan.Threshold {
 		remedy = m.shareShortageAdvice(ctx)
 	}
@@ -271,8 +270,8 @@ func (m *Manager) findRekeyObstacles(
 					kind, strings.Join(names, ", ")))
 			} else if view.CommandVersion() < memoryTestSince {
 				obstacles = append(obstacles, fmt.Sprintf("no member has a scratch device of the kind %s, and a rekey "+
-					"with scratch: memory requires command version %d: run nodectl cluster upgrade, "+
-					"or configure a spare with the scratch setting", kind, memoryTestSince))
+					"with scratch: memory requires command version %d: %s",
+					kind, memoryTestSince, hints.For(cause.ScratchNeedsUpgrade)))
 			}
 			continue
 		}
@@ -324,10 +323,9 @@ func splitMemberObstacles(view *fsm.View, split []dkek.NodeID) (obstacles []stri
 		if removed, ok := view.Removed(id); ok {
 			name = removed.Name
 		}
-		obstacles = append(obstacles, fmt.Sprintf("%[1]s has diverged or was fenced, and may have keys that cannot "+
-			"be imported after a rekey: import its backup with nodectl key import-backup, remove the node if it is "+
-			"a member, and run nodectl device retire %[1]s --wiped (or --kept) --reason TEXT. %[2]s",
-			name, hints.For(cause.DKEKMayBeStolen, current.KCV.String())))
+		obstacles = append(obstacles, fmt.Sprintf(
+			"%s has diverged or was fenced, and may have keys that cannot be imported after a rekey: %s. %s",
+			name, hints.For(cause.NodeDiverged, name), hints.For(cause.DKEKMayBeStolen, current.KCV.String())))
 	}
 	return slices.Compact(slices.Sorted(slices.Values(obstacles)))
 }

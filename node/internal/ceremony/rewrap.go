@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
@@ -52,8 +53,7 @@ func (m *Manager) OpenRewrap(ctx context.Context, writer, checker dkek.NodeID, o
 	fill := func(ctx context.Context, view *fsm.View, request *fsm.CeremonyRequest) ([]dkek.NodeID, error) {
 		former, ok := view.FormerSharing()
 		if !ok || !view.RewrapDue() {
-			return nil, &fsm.Error{Code: fsm.WrongState, Message: "no keys need to be rewrapped under a new DKEK: " +
-				"run nodectl dkek status to see whether a rekey is in progress"}
+			return nil, local.WrongState("no keys need to be rewrapped under a new DKEK")
 		}
 		if err := m.checkRewrapShares(ctx, view); err != nil {
 			return nil, err
@@ -138,12 +138,11 @@ func (m *Manager) selectRewrapHosts(view *fsm.View, writer, checker dkek.NodeID)
 		hosts[0] = m.node.ID() // there is no other member, whatever device this one has
 	}
 	if slices.Contains(hosts, unspecified) {
-		return nil, &fsm.Error{
-			Code: fsm.WrongState,
-			Message: "too few members with a software device respond to rewrap the keys; " +
-				"specify nodes whose hosts you trust to see both DKEKs and every key: " +
-				"add --writer NODE --checker NODE to nodectl cluster change --rekey",
+		refusal := &fsm.Error{
+			Code:    fsm.WrongState,
+			Message: "too few members with a software device respond to rewrap the keys",
 		}
+		return nil, refusal.WithCause(cause.RewrapHostsMissing)
 	}
 	return hosts, nil
 }

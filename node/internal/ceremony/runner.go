@@ -11,6 +11,8 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/text"
@@ -291,7 +293,7 @@ func (r *runner) stepCreateOrReshare(
 		// The DKEK may be dealt from share files, parts of it that people store outside the cluster. An
 		// operator must then first supply those files to the dealer.
 		if r.needsShareFiles(req, sharing) {
-			r.setActivity("waiting for share files: run nodectl dkek enter FILE... on this node")
+			r.setActivity("waiting for share files: " + hints.For(cause.ShareFilesAwaited))
 			return nil
 		}
 		if err := r.dealToHolders(ctx, view, sharing); err != nil {

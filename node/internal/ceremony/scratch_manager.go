@@ -14,6 +14,8 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/soft"
+	"github.com/keycustodian/keycustodian/internal/cause"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/wait"
@@ -159,7 +161,7 @@ func (s *ScratchManager) Start() {
 			if err != nil && ctx.Err() == nil && !errors.Is(err, device.ErrWritePaused) {
 				s.node.Logger().Error(
 					"the scratch device may hold the DKEK: plug it in so that the node can erase it. "+
-						"To erase it yourself, run nodectl device init. "+
+						hints.For(cause.ScratchUnerased)+". "+
 						"If the device was destroyed, delete the file "+pendingErasureFile+" in the data directory",
 					"reason", err)
 			}

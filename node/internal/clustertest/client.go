@@ -1,15 +1,28 @@
 package clustertest
 
 import (
+	"errors"
 	"testing"
 
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
 // ClientHost is the host in the cluster's network from which the clients of [Dial] connect.
 const ClientHost = "127.0.2.1"
+
+// WithHint returns the text of err followed by its advice, whether err comes from the API or from within a node.
+func WithHint(err error) string {
+	if err == nil {
+		return ""
+	}
+	if apiErr, ok := errors.AsType[*api.Error](err); ok && !hints.Has(err) {
+		return err.Error() + ": " + apiErr.Hint
+	}
+	return hints.Explain(err)
+}
 
 // Must ends the test if there is an error.
 func Must(t testing.TB, err error) {

@@ -10,7 +10,9 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 )
 
@@ -77,8 +79,8 @@ func (d *Device) CheckSafeToErase(ctx context.Context) error {
 	}
 	objects, err := d.listContents(ctx, info)
 	if IsPINError(err) {
-		return fmt.Errorf("node: refusing to erase device %s, because its keys cannot be listed without a login: "+
-			"run nodectl device pin unblock on that node to set the configured PIN: %w", info.Serial, err)
+		return cause.ErasureNeedsLogin.New(
+			"node: refusing to erase device %s, because its keys cannot be listed without a login: %w", info.Serial, err)
 	}
 	if err != nil {
 		return fmt.Errorf("node: refusing to erase device %s, because its keys cannot be listed: "+
@@ -139,7 +141,7 @@ func (e *OnlyCopiesError) Unwrap() error { return e.AbortError }
 // onlyCopiesHint returns advice for the operator on the objects that prevent the device from being
 // erased.
 func (d *Device) onlyCopiesHint(info hsm.Info, onlyCopies []QuarantinedObject) string {
-	adoptOrDelete := "adopt or delete the objects that nodectl device quarantine --node " + d.node.Name() + " lists"
+	adoptOrDelete := hints.For(cause.OnlyCopiesOnDevice, d.node.Name())
 	hasForeign := slices.ContainsFunc(onlyCopies, func(o QuarantinedObject) bool { return o.Why == reasonForeign })
 	// Some kinds of device can be shared with other programs. The setting initialised=yes makes the node
 	// preserve their objects. A device with that setting needs no SO-PIN, so NeedsSOPIN shows that the

@@ -13,6 +13,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -92,11 +93,8 @@ func (d *Device) CannotGenerateError() error {
 	if !d.token.Capabilities().Wraps() {
 		return &fsm.Error{Code: fsm.BadRequest, Message: fmt.Sprintf("device %s: %s", d.Serial(), CannotWrapMessage())}
 	}
-	return &fsm.Error{
-		Code: fsm.BadRequest,
-		Message: fmt.Sprintf("device %s cannot generate or load keys until it is enrolled: stop its node, "+
-			"run nodectl device enroll, and add the resulting file to the device's URI (enrolment=FILE)", d.Serial()),
-	}
+	return cause.NotEnrolled.Wrap(
+		local.BadRequest("device %s cannot generate or load keys until it is enrolled", d.Serial()))
 }
 
 // ErrNotReported indicates that the replicated state does not list the node's device yet. See

@@ -7,7 +7,9 @@ import (
 	"io/fs"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/operr"
 )
 
@@ -23,16 +25,15 @@ var (
 	// ErrPINRejected indicates that a PIN was not sent because it counts as wrong: the device has
 	// rejected it or may have, or it was replaced by [Device.ChangePIN].
 	ErrPINRejected = errors.New("node: the device rejected this PIN before, so it was not sent again: " +
-		"enter the correct PIN (nodectl device enter pin), or set a new one (nodectl device pin unblock)")
+		hints.For(cause.PINRejectedBefore))
 
 	// ErrPINLastTry indicates that a PIN was not sent because one more wrong PIN would block the
 	// device.
 	ErrPINLastTry = errors.New("node: the PIN was not sent, because only one try is left before the device locks: " +
-		"reset the PIN with the SO-PIN (nodectl device pin unblock)")
+		hints.For(cause.PINHasOneTry))
 
 	// ErrNoPIN indicates that a PIN is required, but none was entered and no source is configured.
-	ErrNoPIN = errors.New(
-		"node: the device requires a PIN: run nodectl device enter pin, or add a pin-source to the device's URI")
+	ErrNoPIN = errors.New("node: the device requires a PIN: " + hints.For(cause.PINNotEntered))
 
 	// ErrPINDerived indicates that a new PIN was refused because the device's PIN is derived from the
 	// seal secret. After a restart, the node would derive the old PIN again and be unable to log in.
@@ -232,7 +233,7 @@ func (d *Device) readConfiguredPIN(ctx context.Context) (*hsm.Secret, error) {
 		return nil, &api.Error{
 			Code:    api.CodeBadRequest,
 			Message: "a new PIN is required, because the device's URI has no pin-source",
-			Hint:    "run nodectl device pin unblock --new-source prompt",
+			Hint:    hints.For(cause.NewPINMissing),
 		}
 	}
 	return readPIN(ctx, d.token.PIN, "PIN")

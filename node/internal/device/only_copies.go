@@ -10,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/pki/certs"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
@@ -54,10 +55,9 @@ func classifyCertificate(view *fsm.View, key hsm.Object, version *fsm.Version) (
 		cert.Why = "it is a previous certificate of " + versionName(view, version)
 		return cert, slotForeignCopy
 	}
-	advice := "no certificate: store it with nodectl key certificate set, or delete it"
+	advice := "no certificate: " + hints.For(cause.CertificateOnlyOnDevice)
 	if hasStored { // the cluster's certificate may be the newer one
-		advice = "another certificate: save it to a file with pkcs15-tool, and then delete it. " +
-			"Use nodectl key certificate set only if it should replace the cluster's certificate"
+		advice = "another certificate: " + hints.For(cause.CertificateDiffers)
 	}
 	cert.Why = fmt.Sprintf("it is stored with %s, for which the cluster has %s", versionName(view, version), advice)
 	return cert, slotQuarantined

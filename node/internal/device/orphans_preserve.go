@@ -7,6 +7,8 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // An orphan or a duplicate from an earlier process is usually the leftover of a crash. But an acknowledged key
@@ -47,6 +49,6 @@ func (d *Device) preserveOrphan(ctx context.Context, orphan taggedSlot, label st
 		return fmt.Errorf("node: cannot save the object in slot %d before deleting it: %w", slot, err)
 	}
 	d.node.Logger().Warn("device: saved the wrapped key of an unused object in the data directory; "+
-		"if the key was in use, restore it with nodectl key import", "file", file)
+		hints.For(cause.OrphanSaved), "file", file)
 	return nil
 }

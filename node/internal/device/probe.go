@@ -10,7 +10,9 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
@@ -57,7 +59,7 @@ var (
 		"node: the device holds a DKEK that is not this cluster's: connect the correct device, or wipe this one")
 
 	// ErrDeviceBlank indicates that the device does not hold a complete DKEK.
-	ErrDeviceBlank = errors.New("node: the device holds no DKEK: provision it with nodectl device replace")
+	ErrDeviceBlank = errors.New("node: the device holds no DKEK: " + hints.For(cause.NotProvisioned))
 )
 
 // Start starts probing the device in the background. The node must be a member of a cluster,
@@ -230,7 +232,7 @@ func (d *Device) recordHealth(h *Health) {
 	d.hardware.Store(!devicekind.Named(h.Info.Kind).Software)
 	last := d.health.Swap(h)
 	if h.shouldLogError(last) {
-		d.node.Logger().Error("device: cannot be used; check it with nodectl device info",
+		d.node.Logger().Error("device: cannot be used; "+hints.For(cause.DeviceUnreported, d.node.Name()),
 			"device", h.Info.Serial, "reason", RedactPINPath(h.Err))
 	}
 	if h.Err == nil && last != nil && last.Err != nil {

@@ -29,7 +29,7 @@ import (
 const reasonForeign = "it was not made by a custodian"
 
 func notQuarantinedError(slot hsm.Slot) error {
-	return local.NotFound("slot %d does not hold a quarantined object: list them with nodectl device quarantine", slot)
+	return local.NotFound("slot %d does not hold a quarantined object", slot)
 }
 
 // findOnlyCopies returns those of the listed objects, and of the certificates stored with them, that

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
@@ -52,8 +53,7 @@ func (d *Device) CheckReadyForSetup(ctx context.Context) error {
 	}
 	objects, err := d.listContents(ctx, info)
 	if len(objects) > 0 {
-		return fmt.Errorf("device %s already contains %s: use a blank device, or keep its keys with "+
-			"nodectl node setup --adopt",
+		return cause.SetupDeviceInUse.New("device %s already contains %s",
 			info.Serial, words.Count(len(objects), "object"))
 	}
 	return err

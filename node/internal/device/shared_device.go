@@ -6,6 +6,8 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
@@ -97,11 +99,8 @@ func SharedDeviceWarnings(view *fsm.View) (warnings []string) {
 			}
 			warnings = append(warnings, fmt.Sprintf("members %s use the same device, %s %s: "+
 				"initialising it on one member erases it for all of them, "+
-				"and its keys have fewer copies than reported. "+
-				"Give each member its own device, or its own partition in a network HSM. "+
-				"If the device was moved, start its previous node without it, "+
-				"or if that node is permanently gone, run nodectl cluster remove NODE",
-				strings.Join(names, " and "), m.Device.Kind, m.Device.Serial))
+				"and its keys have fewer copies than reported. %s",
+				strings.Join(names, " and "), m.Device.Kind, m.Device.Serial, hints.For(cause.DeviceShared)))
 		}
 	}
 	return warnings

@@ -128,7 +128,7 @@ func (s *SlotTable) recordFileErrLocked(damageErr error) {
 		return
 	}
 	s.fileErr = fmt.Errorf("%w: the node cannot tell which slots of the device it has used, "+
-		"so objects that match no key of the cluster are quarantined (see nodectl device quarantine); "+
+		"so objects that match no key of the cluster are quarantined ; "+
 		"no key is lost, and the file will be recreated automatically", damageErr)
 	s.device.node.Logger().Error("device: the slot reservation file is unusable", "reason", s.fileErr)
 }

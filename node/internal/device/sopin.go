@@ -7,7 +7,9 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/operr"
 )
 
@@ -26,7 +28,7 @@ var (
 	// before, or may have. It also matches [ErrPINRejected].
 	ErrSOPINRejected = error(soPINError{ErrPINRejected,
 		"the device rejected this SO-PIN before, so it was not sent again: " +
-			"enter the correct one with nodectl device enter so-pin"})
+			hints.For(cause.SOPINRejectedBefore)})
 
 	// ErrSOPINLastTry indicates that an SO-PIN was not sent because one more wrong try would block it
 	// permanently. It also matches [ErrPINLastTry].

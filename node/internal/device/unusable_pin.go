@@ -7,6 +7,7 @@ import (
 	"syscall"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
@@ -126,8 +127,7 @@ func (e *UnusablePINError) Hint() string {
 	case e.hasTooFewTries():
 		return "take another device"
 	case errors.Is(e.err, hsm.ErrDefaultPIN):
-		return "a blank device takes another one: on that node, nodectl device enter so-pin; " +
-			"for any other device, stop the node, then nodectl device pin change --so --device URI"
+		return hints.For(cause.SOPINIsDefault)
 	}
-	return "on that node, nodectl device enter so-pin"
+	return hints.For(cause.SOPINUnusable)
 }

@@ -63,7 +63,7 @@ func (r *Reconciler) markWeakKeys(ctx context.Context) (time.Duration, error) {
 			return time.Second, err
 		}
 		r.node.Logger().Error(
-			"upkeep: found weak keys that can be guessed and must be replaced; run nodectl cluster status to list them",
+			"upkeep: found weak keys that can be guessed and must be replaced; the cluster's status lists them",
 			"versions", len(batch), "reason", reason)
 	}
 	return 0, nil

@@ -7,7 +7,10 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/cluster/safety"
+	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/survey"
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
@@ -29,8 +32,7 @@ func (d *Device) Wipe(
 	}
 	if info.Serial != serial {
 		return &fsm.Error{Code: fsm.Conflict, Message: fmt.Sprintf(
-			"this node's device has serial %.64s, not %.64s: nothing was erased; "+
-				"check the node and the serial with nodectl device list", info.Serial, serial)}
+			"this node's device has serial %.64s, not %.64s: nothing was erased", info.Serial, serial)}
 	}
 	// The keys of a device that cannot wrap keys have no backup, and a wipe would not make it usable.
 	if !d.token.Capabilities().Wraps() {
@@ -73,7 +75,7 @@ func (d *Device) Wipe(
 		return err
 	}
 	d.node.Logger().Warn("the device was wiped, and must be provisioned before it can be used again: "+
-		"run nodectl device replace --node NODE --reason TEXT", "serial", serial)
+		hints.For(cause.MemberLacksDKEK, d.node.Name()), "serial", serial)
 
 	// Report the new state before returning, so that the operator's next command does not find the
 	// device listed as ready. If this fails, probeLoop retries it in the background.
@@ -94,7 +96,6 @@ func (d *Device) checkNotLastDevice(ctx context.Context) error {
 	if lastDevice == "" {
 		return nil
 	}
-	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-		"nothing was erased, because %s: %s. To make those keys unusable until a device is provisioned, "+
-			"run nodectl device wipe --node %s --accept-loss", lastDevice, safety.LastDeviceRemedy, d.node.Name())}
+	return cause.WipesLastDevice.Wrap(
+		local.WrongState("nothing was erased, because %s: %s", lastDevice, safety.LastDeviceRemedy), d.node.Name())
 }

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/ceremony"
@@ -165,7 +166,7 @@ func (d *Manager) openScheduledDrill(ctx context.Context, cluster *fsm.Cluster, 
 	}
 	if info.Opener == d.node.ID() {
 		d.node.Logger().Warn(
-			"drill: a scheduled drill needs the operators' approval: run nodectl approve "+info.ID.String(),
+			"drill: a scheduled drill needs the operators' approval: "+hints.For(cause.ApprovalNeeded, info.ID),
 			"reason", reason, "approvals", info.Needed, "expires", local.FromLogTime(info.Expires))
 	}
 	return nil

@@ -6,7 +6,9 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
@@ -31,18 +33,16 @@ func (d *Manager) Status(view *fsm.View) (status api.Drills, warning string) {
 	// A drill runs at its only recipient, the node that receives the shares.
 	openDrill, scheduled := findOpenDrill(view)
 	if scheduled && !d.node.IsReachable(openDrill.Recipients[0]) {
-		return status, fmt.Sprintf("the scheduled drill is waiting for node %s, which does not respond. "+
-			"Start that node, or cancel the drill (nodectl ceremony deny %s) "+
-			"and run one at another node: nodectl dkek drill --node NODE",
-			local.MemberName(view, openDrill.Recipients[0]), openDrill.ID)
+		return status, fmt.Sprintf("the scheduled drill is waiting for node %s, which does not respond. %s",
+			local.MemberName(view, openDrill.Recipients[0]), hints.For(cause.DrillNodeDown, openDrill.ID))
 	}
 	if scheduled && openDrill.Approved == 0 { // not approved yet
 		cluster, _ := view.Cluster()
 		status.Waiting = openDrill.ID.String()
 		return status, fmt.Sprintf(
-			"a scheduled drill at %s has %d of %d approvals, and expires at %s: run nodectl approve %s",
+			"a scheduled drill at %s has %d of %d approvals, and expires at %s: %s",
 			local.MemberName(view, openDrill.Recipients[0]), len(openDrill.Approvals), cluster.Operators.Approvals,
-			formatTime(local.FromLogTime(openDrill.Expires)), openDrill.ID)
+			formatTime(local.FromLogTime(openDrill.Expires)), hints.For(cause.ApprovalNeeded, openDrill.ID))
 	}
 
 	now := d.node.Now()
@@ -66,12 +66,12 @@ func dueWarning(history History, interval time.Duration, now time.Time, failures
 	case now.Before(next): // the most recent drill did not succeed, and the retry delay has not passed
 		ended := history.Ended
 		warning += fmt.Sprintf(
-			". Drill %s ended as %s (%s), so the next one is scheduled for %s. To run one now: nodectl dkek drill",
-			ended.Ceremony, ended.Outcome, ended.Detail, formatTime(next))
+			". Drill %s ended as %s (%s), so the next one is scheduled for %s. %s",
+			ended.Ceremony, ended.Outcome, ended.Detail, formatTime(next), hints.For(cause.DrillDue))
 	case len(failures) > 0:
-		warning += ". " + strings.Join(failures, ". ") + ". To run one at another node: nodectl dkek drill --node NODE"
+		warning += ". " + strings.Join(failures, ". ") + ". " + hints.For(cause.DrillCannotOpen)
 	default:
-		warning += ". A node will open one within a minute. To run one now: nodectl dkek drill"
+		warning += ". A node will open one within a minute. " + hints.For(cause.DrillDue)
 	}
 	return warning
 }

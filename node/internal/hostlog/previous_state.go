@@ -8,6 +8,8 @@ import (
 	"sync"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 	"github.com/keycustodian/keycustodian/node/internal/state"
 )
@@ -47,7 +49,7 @@ func (l *Log) trackPreviousState(checkErr error) *fsm.View {
 		p.view = served
 		if err := l.writePreviousState(served); err != nil {
 			l.config.Logger.Error("cannot save the state from before the host program's rollback: "+
-				"run nodectl cluster restore before this node is restarted", "reason", err)
+				hints.For(cause.PreviousStateUnsaved), "reason", err)
 		}
 	}
 	return p.view

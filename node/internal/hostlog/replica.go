@@ -11,6 +11,8 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 	"github.com/keycustodian/keycustodian/node/internal/state"
 	"github.com/keycustodian/keycustodian/node/internal/wait"
@@ -247,9 +249,8 @@ func ForeignStateError(found, own dkek.ClusterID) error {
 		Path: "the host's state", Owner: "cluster " + found.String(), Self: "a node of cluster " + own.String(),
 	}
 	// The verb %.0w wraps e without printing its message.
-	return fmt.Errorf("node: %s belongs to %s, but this is %s: keep all data directories, which hold the DKEK shares; "+
-		"restore the host program from a backup of this node's cluster, restart it, and run nodectl cluster restore "+
-		"(docs/repair/restore.md)%.0w", e.Path, e.Owner, e.Self, e)
+	return fmt.Errorf("node: %s belongs to %s, but this is %s: %s%.0w",
+		e.Path, e.Owner, e.Self, hints.For(cause.HostStateForeign), e)
 }
 
 // emptyState returns the encoding of a state to which no entry has been applied.

@@ -205,7 +205,7 @@ func (s *Server) deviceDetails(ctx context.Context, _ struct{}) (api.DeviceDetai
 	}
 	d.ReportedAt = status.ProbedAt.UTC()
 	if status.Err != nil {
-		d.Why = api.Plain(device.RedactPINPath(status.Err).Error())
+		d.Why = api.Plain(hints.Explain(device.RedactPINPath(status.Err)))
 	}
 	if errors.Is(status.Err, hsm.ErrStorage) {
 		d.Cause = api.CauseDeviceStorage

@@ -7,6 +7,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
@@ -24,7 +25,7 @@ func (s *Server) Health() api.Health {
 		// A node whose only problem is a stale state is not ready, but remains in StateOpen.
 		h.Missing = api.Plain(err.Error())
 	case errors.Is(err, local.ErrSealed):
-		h.State, h.Missing = api.StateSealed, api.Plain(err.Error())
+		h.State, h.Missing = api.StateSealed, api.Plain(hints.Explain(err))
 		if errors.Is(err, local.ErrStarting) {
 			h.Cause = api.CauseStarting
 		}

@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/transport"
@@ -169,7 +170,7 @@ func checkPrepared(ctx context.Context, r *request, q *api.SetupCheckRequest) (a
 	}
 	for _, err := range problems {
 		if err != nil {
-			state.Problems = append(state.Problems, api.Plain(err.Error()))
+			state.Problems = append(state.Problems, api.Plain(hints.Explain(err)))
 		}
 	}
 	return state, nil

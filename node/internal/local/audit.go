@@ -21,7 +21,7 @@ import (
 
 // ErrAuditSink indicates that a record cannot be written to a required audit sink. It names neither
 // the sink nor the cause, because any caller may see the message.
-var ErrAuditSink = errors.New("node: a required audit sink does not take records: nodectl cluster diagnose says why")
+var ErrAuditSink = errors.New("node: a required audit sink does not take records: " + hints.For(cause.Undiagnosed))
 
 // ErrSinkMissing indicates that the policy requires auditing, but this node has no required sink.
 // It matches [ErrAuditSink], because the node refuses the same operations as with a failing sink.

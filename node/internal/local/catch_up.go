@@ -2,6 +2,8 @@ package local
 
 import (
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // After a start, a node's copy of the replicated state may be incomplete until the node has caught
@@ -115,7 +117,7 @@ type DKEKBeingCreatedError struct{ ceremony fsm.CeremonyID }
 
 func (e DKEKBeingCreatedError) Error() string {
 	return "node: the cluster has no DKEK yet, but a ceremony to create it is in progress: " +
-		"see nodectl ceremony show " + e.ceremony.String()
+		hints.For(cause.CeremonyOfInterest, e.ceremony)
 }
 
 // Is reports whether target is [ErrNoDKEK].

@@ -6,7 +6,9 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // Ceremonies and join tokens expire, so a wrong clock on one member can make them fail. Each member
@@ -103,12 +105,12 @@ func (c *ClockComparison) Warnings() []string {
 	}
 
 	if c.isStale(0) { // or most clocks were ahead before
-		remedy := "nodectl cluster reset-time"
+		remedy := hints.For(cause.ClusterTimeAhead)
 		if !c.canReset {
-			remedy = "nodectl cluster upgrade"
+			remedy = hints.For(cause.NotUpgraded)
 		}
 		warnings = append(warnings, fmt.Sprintf("most members' clocks are %s the cluster's time, %s, "+
-			"by which clients and approvals expire: set the clocks (timedatectl). If they are right, run %s",
+			"by which clients and approvals expire: set the clocks (timedatectl). If they are right, %s",
 			describeSkew(c.agreed.Sub(c.floor)), c.floor.UTC().Format(time.RFC3339), remedy))
 	}
 	return warnings

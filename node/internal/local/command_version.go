@@ -3,11 +3,11 @@ package local
 import (
 	"context"
 	"errors"
-	"fmt"
 	"strings"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 )
 
 // The cluster's command version determines which formats may be written to the log. It rises only to a version that
@@ -37,9 +37,8 @@ func (n *Node) RequireCommandVersion(ctx context.Context, version uint64, featur
 	if err != nil || view.CommandVersion() >= version {
 		return err
 	}
-	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-		"%s requires command version %d, but the cluster is at %d: "+
-			"once all members have this build, run nodectl cluster upgrade", feature, version, view.CommandVersion())}
+	return cause.CommandVersionTooLow.Wrap(WrongState(
+		"%s requires command version %d, but the cluster is at %d", feature, version, view.CommandVersion()))
 }
 
 // RaiseToFloor returns nil once the cluster is at [fsm.MinLiveVersion], and raises older data to that version if
@@ -164,14 +163,13 @@ func (n *Node) awaitMemberSupport(ctx context.Context, target uint64) error {
 }
 
 func outdatedMembersError(view *fsm.View, target uint64, names []string) error {
-	lastStep := "Then run nodectl cluster upgrade"
-	if target <= fsm.MinLiveVersion { // that command would also enable a version that the operators may not want yet
-		lastStep = "The cluster then reaches that version by itself, without nodectl cluster upgrade"
+	kind := cause.MembersOutdated
+	if target <= fsm.MinLiveVersion { // an upgrade would also enable a version that the operators may not want yet
+		kind = cause.MembersBelowFloor
 	}
-	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-		"the cluster is at command version %d, and these members have not reported that they support version %d: %s. "+
-			"Start them with this build, or remove those that are gone with nodectl cluster remove. %s",
-		view.CommandVersion(), target, strings.Join(names, ", "), lastStep)}
+	return kind.Wrap(WrongState(
+		"the cluster is at command version %d, and these members have not reported that they support version %d: %s",
+		view.CommandVersion(), target, strings.Join(names, ", ")))
 }
 
 // proposeVersionRaise proposes, on behalf of caller, to raise the command version to version, which

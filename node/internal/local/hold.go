@@ -4,6 +4,9 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+
+	"github.com/keycustodian/keycustodian/internal/cause"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // HeldFile is the name of an empty file whose existence makes a member start without Raft, and wait for a restore.
@@ -24,13 +27,11 @@ func (n *Node) HeldErr() error {
 // IsHeldByAdministrator reports whether [Node.LoadHold] has found [HeldFile].
 func (n *Node) IsHeldByAdministrator() bool { return n.HeldErr() == ErrHeld }
 
-// HoldForUnusableLog marks the node as held until it closes, because opening its log has failed with cause.
-func (n *Node) HoldForUnusableLog(cause error) {
+// HoldForUnusableLog marks the node as held until it closes, because opening its log has failed with err.
+func (n *Node) HoldForUnusableLog(err error) {
 	// The verb %.0w wraps ErrHeld without printing its message.
-	n.held.Store(new(fmt.Errorf("%w. This node therefore runs without Raft, and serves no key. "+
-		"If the other nodes have a quorum, replace this node with nodectl node replace; "+
-		"otherwise run nodectl cluster restore. Keep its data directory, which may hold a share of the DKEK%.0w",
-		cause, ErrHeld)))
+	n.held.Store(new(fmt.Errorf("%w. This node therefore runs without Raft, and serves no key. %s%.0w",
+		err, hints.For(cause.LogUnusable), ErrHeld)))
 }
 
 // LoadHold marks the node as held if [HeldFile] exists. [Node.EnterCluster] must not be called on a held node.

@@ -27,6 +27,11 @@ func BadRequest(format string, args ...any) error {
 	return &fsm.Error{Code: fsm.BadRequest, Message: fmt.Sprintf(format, args...)}
 }
 
+// WrongState returns an [fsm.Error] with the code [fsm.WrongState] and a formatted message.
+func WrongState(format string, args ...any) error {
+	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(format, args...)}
+}
+
 // NotFound returns an [fsm.Error] with the code [fsm.NotFound] and a formatted message.
 func NotFound(format string, args ...any) error {
 	return &fsm.Error{Code: fsm.NotFound, Message: fmt.Sprintf(format, args...)}
@@ -89,16 +94,14 @@ func NoResponseError(view *fsm.View, id dkek.NodeID, hasSideEffects bool, err er
 	if errors.As(err, new(*transport.FingerprintError)) {
 		// The address is served with a different node key. A member that has lost its data directory
 		// generates a new key when it starts, and must then rejoin the cluster.
-		apiErr.Hint = "a node with a different node key responds at this member's address; " +
-			hints.For(cause.NodeEmptied, name) +
-			"; for other causes see nodectl cluster diagnose"
+		apiErr.Hint = hints.For(cause.OtherNodeAtAddress, name)
 	}
 	if replacement := ReplacementName(view, id); replacement != "" {
-		apiErr.Hint = "the node was replaced by " + replacement + ": run nodectl cluster remove " + name
+		apiErr.Hint = hints.For(cause.NodeReplaced, replacement, name)
 	}
 	if hasSideEffects && !errors.Is(err, syscall.ECONNREFUSED) {
 		apiErr.Code = api.CodeTimeout
-		apiErr.Hint = "the change may have been made: check with nodectl device info --node " + name
+		apiErr.Hint = hints.For(cause.DeviceChangeUnknown, name)
 	}
 	return apiErr
 }

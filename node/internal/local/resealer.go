@@ -9,7 +9,9 @@ import (
 	"log/slog"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 )
 
@@ -79,8 +81,8 @@ func (r *Resealer) ResealFile(name, purpose string,
 	}
 	resealed, err := reseal(content, oldBox, newBox)
 	if errors.Is(err, ErrNeitherSecretOpens) {
-		r.Logger.Error("reseal: skipped a file that was already damaged; it remains unreadable, "+
-			"so run nodectl cluster diagnose after starting the node",
+		r.Logger.Error("reseal: skipped a file that was already damaged; it remains unreadable, so "+
+			hints.For(cause.FileStillDamaged),
 			"file", name, "reason", err)
 		return nil
 	}

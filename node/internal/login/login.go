@@ -31,7 +31,9 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/throttle"
 )
@@ -46,7 +48,7 @@ const (
 // errUnverified is the refusal for both an unknown role and an invalid signature, so that it does not reveal which
 // roles exist.
 var errUnverified = forbidden("the role is unknown, or this node cannot verify the JWT's signature with the issuer's " +
-	"keys: an operator can check with nodectl client list and nodectl cluster diagnose")
+	"keys: " + hints.For(cause.LoginUnverified))
 
 // errNoOwner is the refusal for a stored login that [safety.CheckLoginOwner] rejects, and for its sessions.
 var errNoOwner = forbidden("the role admits nobody, because none of its claims identifies an owner: " +

@@ -10,9 +10,11 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/keys/issuerkeys"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
@@ -121,8 +123,7 @@ func (l *Manager) explainUnverified(client *fsm.Client, kid string) string {
 	case problem != "": // problem continues the sentence, as in "fail: the setting jwks-hosts does not allow HOST"
 		return "no key verifies the JWT, and logins " + problem
 	case set == nil: // the issuer's keys are stored with the client, not fetched
-		return "none of the login's stored issuer keys verifies the JWT's signature: if the issuer has a new key, " +
-			"see nodectl client set --help"
+		return "none of the login's stored issuer keys verifies the JWT's signature: " + hints.For(cause.IssuerKeysOutdated)
 	case slices.ContainsFunc(set.state.Load().keys, func(key issuerkeys.Key) bool { return matchesKeyID(key, kid) }):
 		return "no key from " + set.address + " verifies the JWT's signature: " +
 			"the JWT was altered, or comes from another issuer"

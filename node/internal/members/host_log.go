@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/internal/hostlog"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/wait"
@@ -191,12 +192,9 @@ func (m *Manager) AwaitInHostLog(ctx context.Context, name string) error {
 func (m *Manager) CheckJoinConflict(joiner fsm.NewMember) error {
 	for member := range m.node.View().Members() {
 		if member.ID != joiner.ID && (member.Name == joiner.Name || member.Addr == joiner.Addr) {
-			return &fsm.Error{
-				Code: fsm.Exists,
-				Message: fmt.Sprintf("member %s at %s (ID %s) already has this name or address: "+
-					"to replace that member, first remove it permanently with nodectl cluster remove %s",
-					member.Name, local.NormaliseAddress(member.Addr), member.ID, member.ID),
-			}
+			message := fmt.Sprintf("member %s at %s (ID %s) already has this name or address",
+				member.Name, local.NormaliseAddress(member.Addr), member.ID)
+			return cause.MemberExists.Wrap(&fsm.Error{Code: fsm.Exists, Message: message}, member.ID)
 		}
 	}
 	return nil

@@ -2,7 +2,6 @@ package members
 
 import (
 	"context"
-	"fmt"
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
@@ -53,11 +52,6 @@ func checkLastCopies(ctx context.Context, facts safety.Facts, leaving *fsm.Membe
 	if reasons == nil || lossAccepted {
 		return nil
 	}
-	return LastCopyError{&fsm.Error{
-		Code: fsm.WrongState,
-		Message: fmt.Sprintf(
-			"%s. To remove the node and lose those keys, run nodectl cluster remove %s --accept-loss. "+
-				"If the node was stolen, run nodectl node replace %[2]s --stolen",
-			strings.Join(reasons, "; "), leaving.Name),
-	}}
+	refusal := &fsm.Error{Code: fsm.WrongState, Message: strings.Join(reasons, "; ")}
+	return LastCopyError{refusal.WithCause(cause.RemovesLastCopy, leaving.Name)}
 }

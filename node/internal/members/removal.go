@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 	"github.com/keycustodian/keycustodian/node/internal/wait"
@@ -141,26 +142,25 @@ func (m *Manager) checkRemoval(ctx context.Context, view *fsm.View, removal *fsm
 	}
 
 	// The removal causes a loss, so it is refused unless an operator can accept the loss and has done so.
-	refusal := fmt.Sprintf("without %s %s; %s", leaving.Name, loss.Description, loss.Remedy)
+	message := fmt.Sprintf("without %s %s; %s", leaving.Name, loss.Description, loss.Remedy)
 	// AcceptLoss also gives up the last copies of keys, so the operator must learn of them now.
 	if lastCopies := facts.DescribeLastCopies(leaving.ID); lastCopies != "" {
-		refusal += ". The node may also have " + lastCopies
+		message += ". The node may also have " + lastCopies
 	}
+	refusal := &fsm.Error{Code: fsm.WrongState, Message: message}
 	switch {
 	case !loss.Acceptable:
 		// Fewer holders than the threshold would remain members, which nobody can override.
 	case view.DualControl() && view.CommandVersion() < fsm.AcceptLossSince:
 		// Under dual control, accepting the loss needs approvals. At this command version, however,
 		// proposeRemoval sends a plain removal, for which the state machine would not require them.
-		refusal += fmt.Sprintf(
-			". Under dual control, --accept-loss requires command version %d, and a dead member prevents nodectl "+
-				"cluster upgrade: turn dual control off for this removal, and on again afterwards", fsm.AcceptLossSince)
+		return cause.LossNeedsUpgrade.Wrap(refusal, fsm.AcceptLossSince)
 	case removal.AcceptLoss:
 		return nil // under dual control, the state machine checks the approvals
 	default:
-		refusal += fmt.Sprintf(". To remove the node anyway, run nodectl cluster remove %s --accept-loss", leaving.Name)
+		return cause.RemovalHasLoss.Wrap(refusal, leaving.Name)
 	}
-	return &fsm.Error{Code: fsm.WrongState, Message: refusal}
+	return refusal
 }
 
 // checkQuorumWithout returns an error if the leaving member is available, but at most half of the other voters
@@ -186,11 +186,7 @@ func (m *Manager) checkQuorumWithout(view *fsm.View, leaving *fsm.Member) error 
 	if voters == 0 || available > voters/2 || !m.node.CanParticipate(leaving.ID) {
 		return nil
 	}
-	return &fsm.Error{
-		Code: fsm.WrongState,
-		Message: fmt.Sprintf("without %s there would be no quorum: "+
-			"of %d remaining voters, only %d would be available (unavailable: %.80s); "+
-			"bring those members back. If they are lost, remove them first with nodectl cluster remove",
-			leaving.Name, voters, available, strings.Join(unavailableNames, ", ")),
-	}
+	return cause.RemovalLosesQuorum.Wrap(local.WrongState(
+		"without %s there would be no quorum: of %d remaining voters, only %d would be available (unavailable: %.80s)",
+		leaving.Name, voters, available, strings.Join(unavailableNames, ", ")))
 }

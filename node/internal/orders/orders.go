@@ -28,8 +28,10 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/ceremony"
 	"github.com/keycustodian/keycustodian/node/internal/device"
@@ -119,9 +121,8 @@ func (e *Executor) Execute(ctx context.Context, req Request) (api.Ack, error) {
 	}
 	if err != nil {
 		log.Warn("device: an operator's signed request failed", "reason", device.RedactPINPath(err),
-			"hint", fmt.Sprintf("the %s request for device %s is not retried: "+
-				"check the result with nodectl device info before you repeat the command",
-				order.Act, order.DeviceSerial))
+			"hint", fmt.Sprintf("the %s request for device %s is not retried: %s",
+				order.Act, order.DeviceSerial, hints.For(cause.OrderSpent)))
 	} else {
 		log.Warn("device: completed an operator's signed request")
 	}
@@ -210,11 +211,7 @@ func (e *Executor) recordUsed(order usedOrder) error {
 		return err
 	}
 	if slices.ContainsFunc(used, func(u usedOrder) bool { return u.Request == order.Request }) {
-		return &fsm.Error{
-			Code: fsm.Exists,
-			Message: "the signed request has already been used: check the result with nodectl device info, " +
-				"and sign a new request if it had no effect",
-		}
+		return cause.OrderSpent.Wrap(&fsm.Error{Code: fsm.Exists, Message: "the signed request has already been used"})
 	}
 	used = slices.DeleteFunc(used, func(u usedOrder) bool { return now >= u.Expires })
 	if len(used) >= maxUsedOrders {

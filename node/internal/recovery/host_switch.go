@@ -7,6 +7,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/hostlog"
@@ -123,8 +124,8 @@ func (in *Installer) checkContainsHostState(view, current *fsm.View) error {
 	if _, hasCluster := current.Cluster(); !hasCluster || !isBlank(in.Survivor.Node) || view.Contains(current) {
 		return nil
 	}
-	return restoreRefusal(fsm.Conflict, "the host program's log has keys or changes that the restored state does not: "+
-		"run nodectl cluster backup extract on the program's backup, and start the restore again with --trust FILE")
+	return cause.HostStateOmitted.Wrap(
+		restoreRefusal(fsm.Conflict, "the host program's log has keys or changes that the restored state does not"))
 }
 
 // appendToHostLog checks on the host's leader that the restore is needed and up to date, and then appends it.

@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/cluster/knownclients"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
@@ -49,7 +51,7 @@ func trackClients(n *local.Node, membership *local.Membership) {
 	known, err := readKnownClients(n)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		n.Logger().Warn("cannot read the saved list of clients (used when restoring a backup); recreating it. "+
-			"After any restore, check nodectl client list for clients that you had removed",
+			hints.For(cause.KnownClientsLost),
 			"reason", err)
 	}
 

@@ -11,6 +11,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -252,8 +253,8 @@ func (in *Installer) checkStateAgainstPins(
 	switch {
 	case n.IsHeldByAdministrator():
 	case isBlank(n) && !hasOperators(view, request.SetupOperators):
-		return nil, restoreRefusal(fsm.NotAllowed, "the restored cluster has never had the operators that were passed to "+
-			"nodectl node setup: run that command again with the current cluster file")
+		return nil, cause.SetupOperatorsUnknown.Wrap(restoreRefusal(fsm.NotAllowed,
+			"the restored cluster has never had the operators with which this node was set up"))
 	case !isBlank(n) && !in.extendsPinnedOperators(view):
 		return nil, restoreRefusal(fsm.NotAllowed,
 			"the restored state is missing operator set %d, which this node has pinned: "+holdHint,

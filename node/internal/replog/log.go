@@ -5,6 +5,9 @@ import (
 	"errors"
 	"io"
 	"time"
+
+	"github.com/keycustodian/keycustodian/internal/cause"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // A Log is one member's access to the replicated log. It orders commands and applies them to the
@@ -204,8 +207,7 @@ var (
 
 	// ErrRemoved means that this node is no longer a member of the cluster.
 	ErrRemoved = errors.New("this node was removed from the cluster and cannot rejoin with its current ID. " +
-		"To join as a new node, stop it, move its data directory away, and start it with an empty data directory. " +
-		"Then add it with nodectl cluster change --add")
+		hints.For(cause.NodeWasRemoved))
 
 	// ErrClosed means that the node has been closed.
 	ErrClosed = errors.New("the node has been shut down")

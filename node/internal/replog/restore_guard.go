@@ -7,14 +7,16 @@ import (
 	"sync"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/keycustodian/keycustodian/internal/cause"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // ErrRestoreAbandoned stops a node that was restored from a backup, when it finds that the other
 // members have a leader and are continuing with the log from before the restore.
 var ErrRestoreAbandoned = errors.New("a backup was restored on this node, " +
 	"but a quorum of the members is running without that restore: " +
-	"to keep their state, replace this node (nodectl node replace); " +
-	"to restore anyway, stop them and create a new plan on this node")
+	hints.For(cause.RestoreAbandoned))
 
 // errRestorePending explains why a node that was restored from a backup has no leader yet.
 var errRestorePending = errors.New(

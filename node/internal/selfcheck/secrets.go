@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
@@ -45,9 +46,9 @@ func (c *Checker) checkSecrets(ctx context.Context, report *Report) {
 func describeUncheckedSource(setting, source string) string {
 	switch kind, _, _ := strings.Cut(source, ":"); {
 	case kind == "prompt" && setting == sealSetting:
-		return "a person, who must enter the seal secret with nodectl seal enter"
+		return "a person, who must " + hints.For(cause.SealIsPrompted)
 	case kind == "prompt" && setting == pinSetting:
-		return "a person, who must enter the PIN with nodectl device enter pin"
+		return "a person, who must " + hints.For(cause.PINIsPrompted)
 	case kind == "prompt":
 		return "a person, who must enter " + setting
 	case kind == "credential":

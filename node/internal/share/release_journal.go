@@ -282,7 +282,7 @@ func (j *ReleaseJournal) MissingRecords(view *fsm.View, maxIndex uint64) []error
 				"is in the replicated log but not in this node's journal: "+
 				"either it was interrupted before the share was sent, "+
 				"or the journal was lost or restored from an older copy; "+
-				"review that ceremony with nodectl ceremony show",
+				"review that ceremony",
 				release.Recipient, c.ID, release.Index)
 			missing = append(missing, err)
 		}

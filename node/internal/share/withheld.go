@@ -5,8 +5,10 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
+	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
 // With a threshold of 1, a share is the DKEK. If a node with hardware stored such a sole share, its disk and seal
@@ -166,8 +168,8 @@ func (s *Store) CheckDKEKIsDurable(view *fsm.View) error {
 	if !ok || current.Plan.Threshold > 1 || !s.Held()[NameOf(&current.Plan)].Withheld || s.HasEscrow(view) {
 		return nil
 	}
-	return &fsm.Error{Code: fsm.WrongState, Message: "cannot add a key until the DKEK has an escrow, because " +
-		s.Node.Name() + " does not store the DKEK: run nodectl dkek escrow, and do not restart the node before that"}
+	return cause.DKEKOnlyInMemory.Wrap(local.WrongState(
+		"cannot add a key until the DKEK has an escrow, because %s does not store the DKEK", s.Node.Name()))
 }
 
 // Supply accepts a DKEK that was assembled from escrow files. The caller must wipe key.

@@ -17,7 +17,7 @@ import (
 
 var errUnknownToken = &api.Error{
 	Code: api.CodeForbidden, Message: "no client has this token",
-	Hint: "check that the token is complete and from this cluster; operators issue tokens with nodectl client add",
+	Hint: hints.For(cause.TokenUnknown),
 }
 
 var errRebuilding = &api.Error{

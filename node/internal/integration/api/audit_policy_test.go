@@ -159,7 +159,7 @@ func TestAnOpenChangeIsDeniedBeforeRequiredAuditingIsTurnedOff(t *testing.T) {
 		clustertest.Must(t, err)
 		policy.RequireAudit = new(false)
 		_, err = op.Govern(ctx, api.GovernRequest{Policy: &policy})
-		if err == nil || !strings.Contains(err.Error(), "nodectl ceremony deny "+other.ID) {
+		if err == nil || !strings.Contains(clustertest.WithHint(err), "nodectl ceremony deny "+other.ID) {
 			t.Fatalf("while another change is open: %v", err)
 		}
 		review, err := op.Explain(ctx, other)

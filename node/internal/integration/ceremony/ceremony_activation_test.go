@@ -304,7 +304,7 @@ func TestDrillBesideStagedShares(t *testing.T) {
 		s.goesOn.Store(true)
 		request := api.DrillRequest{Node: s.slow.Name}
 		if said := b.Post(s.opener, "/v1/dkek/drill", request).APIError(); !strings.Contains(said.Message, away.Name) ||
-			!strings.Contains(said.Message, "--in-force") {
+			!strings.Contains(said.Hint, "--in-force") {
 			t.Errorf("a drill that cannot work: %+v", said)
 		}
 		request.InForce = true

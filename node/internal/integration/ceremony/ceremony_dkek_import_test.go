@@ -97,7 +97,7 @@ func TestSharesThatAreRefused(t *testing.T) {
 		e := clustertest.NewExistingCards(t, 2)
 		m := c.Members[1]
 		_, err := m.EnterShares(t.Context(), e.Shares)
-		if !errors.Is(err, fsm.NotFound) || !strings.Contains(err.Error(), "cluster setup --at "+m.Name) {
+		if !errors.Is(err, fsm.NotFound) || !strings.Contains(clustertest.WithHint(err), "cluster setup --at "+m.Name) {
 			t.Errorf("before it is opened: %v", err)
 		}
 		_, err = m.OpenImport(t.Context(), []node.ImportPart{clustertest.ImportPart(m, 1)}, dkek.KCV{}, node.CeremonyOptions{})

@@ -52,7 +52,7 @@ func TestProvisionOfAReadyDevice(t *testing.T) {
 		c := nodetest.Start(t, 3)
 		target, opener := c.Follower(), c.Leader()
 		_, err := opener.OpenProvision(t.Context(), node.CeremonyOptions{Node: target.ID()})
-		if !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), target.Name) || !strings.Contains(err.Error(), "device wipe") {
+		if !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), target.Name) || !strings.Contains(clustertest.WithHint(err), "device wipe") {
 			t.Fatalf("asked to provision a device that has the DKEK: %v", err)
 		}
 		if _, err := target.OpenProvision(t.Context(), node.CeremonyOptions{}); !errors.Is(err, fsm.WrongState) {

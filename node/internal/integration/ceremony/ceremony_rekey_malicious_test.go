@@ -104,7 +104,8 @@ func TestAHolderThatHasNotCheckedTheRetire(t *testing.T) {
 		})
 		r.Done(id)
 		virtualtime.Sleep(time.Minute)
-		if _, err := m.OpenRekey(t.Context(), node.CeremonyOptions{}); !hasFirstShare(m) || err == nil || !strings.Contains(hints.Explain(err), "retire again") {
+		if _, err := m.OpenRekey(t.Context(), node.CeremonyOptions{}); !hasFirstShare(m) || err == nil ||
+			!strings.Contains(hints.Explain(err), "retire again") {
 			t.Fatalf("its shares: %v; another rekey: %v", clustertest.FileNames(m.Config.Memory, "shares/"), err)
 		}
 		again, err := m.OpenRetire(t.Context(), r.first, node.CeremonyOptions{})

@@ -2,7 +2,6 @@ package ceremony_test
 
 import (
 	"context"
-	"fmt"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -96,7 +95,7 @@ func TestTheLastCardIsKeptIfAReloadedOneRejectsAKey(t *testing.T) {
 		}
 		clustertest.Deny(t, r.Cluster, waiting)
 		_, err := last.OpenProvision(t.Context(), node.CeremonyOptions{AcceptOutage: true})
-		wantText(t, fmt.Sprint(err), "last working device for 1 key version", "--accept-loss")
+		wantText(t, clustertest.WithHint(err), "last working device for 1 key version", "--accept-loss")
 		r.keysWork()
 	})
 }

@@ -207,7 +207,7 @@ func TestAFormerShareIsLost(t *testing.T) {
 		if status, _ := clustertest.StatusOn(r.Cluster, m, api.TopicRekey); status.Restore.Possible {
 			t.Errorf("%+v", status.Restore)
 		}
-		if _, err := m.OpenProvision(t.Context(), node.CeremonyOptions{}); err == nil || !strings.Contains(err.Error(), "--new-dkek") {
+		if _, err := m.OpenProvision(t.Context(), node.CeremonyOptions{}); err == nil || !strings.Contains(clustertest.WithHint(err), "--new-dkek") {
 			t.Errorf("a blank device: %v", err)
 		}
 		r.CrashAll()

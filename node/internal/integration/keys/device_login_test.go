@@ -662,7 +662,7 @@ func TestReplaceOfADeviceThatIsGone(t *testing.T) {
 		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpInfo, Times: -1, Err: &hsm.Error{Op: "info", Device: "card", Err: hsm.ErrGone}})
 		_, err := leader.OpenProvision(t.Context(), whose)
 		var refused *fsm.Error
-		if !errors.As(err, &refused) || refused.Code != fsm.WrongState || !strings.Contains(refused.Message, "nodectl device info --node "+m.Name) {
+		if !errors.As(err, &refused) || refused.Code != fsm.WrongState || !strings.Contains(clustertest.WithHint(err), "nodectl device info --node "+m.Name) {
 			t.Errorf("%v", err)
 		}
 		m.Crash()

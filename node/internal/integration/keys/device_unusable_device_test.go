@@ -151,7 +151,7 @@ func TestNoKeyBeforeTheEnrolment(t *testing.T) {
 		m.Start()
 		f.Leader()
 		_, err := m.CreateKey(t.Context(), node.KeySpec{Name: "k", Type: hsm.ECDSAP256})
-		if err == nil || !strings.Contains(err.Error(), "nodectl device enroll") {
+		if err == nil || !strings.Contains(clustertest.WithHint(err), "nodectl device enroll") {
 			t.Errorf("got %v", err)
 		}
 		// It is not filled either, because it could not restore any key.
@@ -161,7 +161,7 @@ func TestNoKeyBeforeTheEnrolment(t *testing.T) {
 		m.Start()
 		f.Leader()
 		_, err = m.OpenProvision(t.Context(), node.CeremonyOptions{Node: m.ID()})
-		if err == nil || !strings.Contains(err.Error(), "nodectl device enroll") {
+		if err == nil || !strings.Contains(clustertest.WithHint(err), "nodectl device enroll") {
 			t.Errorf("a provision: %v", err)
 		}
 	})

@@ -29,7 +29,7 @@ func plugGenericCurves(int) nodetest.Opener {
 
 func wantErrorWith(t *testing.T, err error, text string) {
 	t.Helper()
-	if err == nil || !strings.Contains(err.Error(), text) {
+	if err == nil || !strings.Contains(clustertest.WithHint(err), text) {
 		t.Errorf("got %v, want an error with %q", err, text)
 	}
 }

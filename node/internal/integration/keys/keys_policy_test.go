@@ -39,7 +39,7 @@ func onlyMembers(members ...*nodetest.Member) (edit node.KeyPolicyEdit) {
 
 func wantAdvice(t *testing.T, err error, advice string) {
 	t.Helper()
-	if !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), advice) {
+	if !errors.Is(err, fsm.WrongState) || !strings.Contains(clustertest.WithHint(err), advice) {
 		t.Fatalf("want a refusal with %q: %v", advice, err)
 	}
 }

@@ -25,7 +25,8 @@ func TestANewMemberWithTheAddressOfARemovedOne(t *testing.T) {
 		clustertest.WipeMember(m)
 		token := f.Token()
 		m.Start()
-		if err := m.Join(t.Context(), token); !errors.Is(err, fsm.Exists) || !strings.Contains(err.Error(), "nodectl cluster remove "+former.String()) {
+		if err := m.Join(t.Context(), token); !errors.Is(err, fsm.Exists) ||
+			!strings.Contains(clustertest.WithHint(err), "nodectl cluster remove "+former.String()) {
 			t.Errorf("joined while the former member is there: %v", err)
 		}
 		m.Crash()

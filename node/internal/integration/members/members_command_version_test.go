@@ -237,7 +237,7 @@ func TestBelowTheFloorOnlyNewCommandsAreRefused(t *testing.T) {
 		schedule := &fsm.KeySchedule{Name: "k", Every: fsm.MinRotationInterval.Milliseconds()}
 		err := c.Leader().ProposeAs(t.Context(), operator, schedule)
 		if !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), dead.Name) ||
-			!strings.Contains(err.Error(), "nodectl cluster upgrade") {
+			!strings.Contains(clustertest.WithHint(err), "nodectl cluster upgrade") {
 			t.Fatalf("want a refusal that names %s and the upgrade, got %v", dead.Name, err)
 		}
 		clustertest.MakeKey(t, c.Leader(), "other")

@@ -142,7 +142,7 @@ func TestAFalseReportOfAQuarantineIsBoundedAndCanBeOverridden(t *testing.T) {
 		}
 		err := removeAt(c, other, api.MemberRemoveRequest{Node: stolen.Name})
 		refusal, ok := errors.AsType[*api.Error](err)
-		if !ok || refusal.Cause != api.CauseLastCopy || !strings.Contains(refusal.Message, "--stolen") {
+		if !ok || refusal.Cause != api.CauseLastCopy || !strings.Contains(refusal.Hint, "--stolen") {
 			t.Errorf("want a refusal that names the command for a stolen member, got %.300v", err)
 		}
 		clustertest.Must(t, removeAt(c, other, api.MemberRemoveRequest{Node: stolen.Name, AcceptLastCopy: true}))

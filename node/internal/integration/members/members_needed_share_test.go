@@ -64,7 +64,7 @@ func TestASilentHolderThatIsNeededIsRemovedOnlyIfTheLossIsAccepted(t *testing.T)
 				remove := func(accept bool) clustertest.Reply {
 					return operator.Post(c.Leader(), "/v1/members/remove", api.MemberRemoveRequest{Node: silent.Name, AcceptLoss: accept})
 				}
-				if said := remove(false).APIError(); said.Code != api.CodeWrongState || !strings.Contains(said.Message, "--accept-loss") {
+				if said := remove(false).APIError(); said.Code != api.CodeWrongState || !strings.Contains(said.Hint, "--accept-loss") {
 					t.Fatalf("a plain removal: %+v", said)
 				}
 				switch {

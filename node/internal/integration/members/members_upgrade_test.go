@@ -50,7 +50,7 @@ func TestOperatorsEnableANewCommandVersion(t *testing.T) {
 		installThisBuild(c.Members[2])
 		wantStatus(fsm.MinLiveVersion, fsm.CommandVersion)
 		err := clustertest.LocalOf(c.Leader().Node).RequireCommandVersion(t.Context(), fsm.CommandVersion, "a feature")
-		if !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), "nodectl cluster upgrade") {
+		if !errors.Is(err, fsm.WrongState) || !strings.Contains(clustertest.WithHint(err), "nodectl cluster upgrade") {
 			t.Errorf("a feature that is not enabled: %v", err)
 		}
 
