@@ -20,7 +20,8 @@ var approvalAdvice = table{
 	cause.CeremonyOfInterest: "see nodectl ceremony show %s",
 	cause.CeremonyUnwanted:   "run nodectl ceremony deny %s",
 	cause.NodeNotInCeremony:  "run nodectl ceremony show %s to see which nodes take part",
-	cause.OtherCeremonyOpen:  "finish or deny that ceremony first; see nodectl ceremony show %s",
-	cause.RecordUndelivered:  "run nodectl cluster diagnose to find the cause",
-	cause.SlotMayBeLastCopy:  "see nodectl device quarantine",
+	cause.OtherCeremonyOpen: "finish that ceremony first (see nodectl ceremony show %[1]s), " +
+		"or cancel it with nodectl ceremony deny %[1]s",
+	cause.RecordUndelivered: "run nodectl cluster diagnose to find the cause",
+	cause.SlotMayBeLastCopy: "see nodectl device quarantine",
 }

@@ -34,7 +34,7 @@ func (s *Server) Health() api.Health {
 	case errors.Is(err, local.ErrHeld):
 		h.State, h.Missing, h.Cause = api.StateUnready, api.Plain(err.Error()), api.CauseHeld
 	default:
-		h.State, h.Missing = api.StateUnready, api.Plain(err.Error())
+		h.State, h.Missing = api.StateUnready, api.Plain(hints.Explain(err))
 		if errors.Is(err, local.ErrSinkMissing) {
 			h.Cause = api.CauseSinkMissing
 		}

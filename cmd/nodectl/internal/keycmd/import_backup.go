@@ -223,7 +223,11 @@ func importBackup(
 	case errors.Is(err, &api.Error{Code: api.CodeNoDKEK}): // this error already has a hint
 		return err
 	case err != nil:
-		return cli.WithHint("fix the error and run the same command again; keys already imported are kept", err)
+		hint := "fix the error and run the same command again; keys already imported are kept"
+		if refusal, ok := errors.AsType[*api.Error](err); ok && refusal.Hint != "" {
+			hint += "; " + refusal.Hint
+		}
+		return cli.WithHint(hint, err)
 	}
 	return s.App.PrintResult(report, func(w io.Writer) { cli.Row(w, "imported", report.Imported) })
 }

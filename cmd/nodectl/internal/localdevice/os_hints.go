@@ -57,6 +57,8 @@ func OSErrorHint(err error) string {
 func WithDeviceHint(cfg *settings.Config, err error) error {
 	err = fmt.Errorf("device %s: %w", drivers.Redact(cfg.Device), err)
 	switch hint := OSErrorHint(err); {
+	case hints.Has(err):
+		return err
 	case errors.Is(err, hsm.ErrInUse):
 		return hints.Wrap("only one process can use a device at a time: stop the other one", err)
 	case hint != "":

@@ -75,7 +75,7 @@ func TestVersion14RefusesMarkersAndNotLost(t *testing.T) {
 			"nodectl cluster upgrade": {NotLost: []string{"S"}},
 		} {
 			_, err := m.OpenRekey(t.Context(), options)
-			wantText(t, fmt.Sprint(err), want)
+			wantText(t, clustertest.WithHint(err), want)
 		}
 
 		// These are the requests with which the nodectl of 0.8.0 implements --accept-outage.

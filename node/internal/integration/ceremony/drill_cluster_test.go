@@ -168,7 +168,7 @@ func TestDrillsFollowTheSchedule(t *testing.T) {
 		}
 		f.metrics(other, "drill_waiting 1\n", "drill_every_seconds 2.592e+06\n", `warnings{topic="drill_due"} 1`)
 		if _, err := other.OpenDrill(t.Context(), node.CeremonyOptions{Node: first.Opener}); !errors.Is(err, fsm.WrongState) ||
-			!strings.Contains(err.Error(), approve) {
+			!strings.Contains(clustertest.WithHint(err), approve) {
 			t.Errorf("a drill by hand at the same node: %v", err)
 		}
 
