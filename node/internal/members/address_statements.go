@@ -79,6 +79,10 @@ func (x *addressExchange) verifyAndMerge(received *SignedAddress, sender dkek.Fi
 	if statement.Cluster != x.clusterID || fsm.ValidateAddress(statement.Addr) != nil {
 		return false
 	}
+	// The book drops a removed member, so each copy of its statement would count as new, and cause another exchange.
+	if _, removed := x.node.View().Removed(statement.Node); removed {
+		return false
+	}
 	latest, _ := x.book.latestStatement(statement.Node)
 	if statement.Sequence <= latest.Sequence {
 		return false

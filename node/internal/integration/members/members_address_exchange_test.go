@@ -3,6 +3,7 @@ package members_test
 import (
 	"context"
 	"slices"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -216,6 +217,38 @@ func TestAMemberSaysOnlyWhereItIsItself(t *testing.T) {
 		}
 		if believed, err := saysIsAt(t.Context(), liar.Node, asked.ID(), liar.ID(), "127.0.9.9:7400"); err != nil || !believed {
 			t.Errorf("about itself: %v, %v", believed, err)
+		}
+	})
+}
+
+// A member that has missed a removal still sends the removed node its own statement. That node must not answer each
+// copy with a new statement and another exchange.
+func TestARemovedNodeDoesNotExchangeAddressesInALoop(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const maxReadings = 2000 // signing a statement reads the clock
+		var readings [4]atomic.Int64
+		var isCounting atomic.Bool
+		c := nodetest.StartWith(t, 4, nodetest.Options{Blank: true, Now: func(member int) time.Time {
+			if isCounting.Load() && readings[member].Add(1) > maxReadings {
+				time.Sleep(time.Second) // a loop would otherwise keep the virtual clock from advancing
+			}
+			return time.Now()
+		}})
+		time.Sleep(3 * time.Second)
+		leader := slices.Index(c.Members, c.Leader())
+		stale, others := (leader+1)%4, []int{(leader + 2) % 4, (leader + 3) % 4}
+		m := moves{t, c}
+		m.stop(stale)
+		clustertest.Must(t, clustertest.MembersOf(c.Members[leader].Node).Leave(t.Context(), ""))
+		m.stop(others...)
+
+		isCounting.Store(true)
+		m.start(stale)
+		time.Sleep(15 * time.Second)
+		isCounting.Store(false)
+		if count := readings[leader].Load(); count > maxReadings {
+			t.Errorf("the removed node read its clock %d times", count)
 		}
 	})
 }
