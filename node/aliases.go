@@ -15,7 +15,7 @@ type (
 	RequestID = fsm.RequestID
 )
 
-// The key operations, for [KeyUse].Verb and [KeySpec].Usage.
+// The key operations, for [KeySpec].Usage.
 const (
 	Sign    = fsm.Sign    // create signatures: RSA, ECDSA, Ed25519, ML-DSA
 	Verify  = fsm.Verify  // check signatures

@@ -21,8 +21,8 @@ func TestPartlyUnsealedNodeRejectsPINs(t *testing.T) {
 	}
 	pin := secret.Take([]byte("12345678"))
 	for name, err := range map[string]error{
-		"EnterSOPIN": n.EnterSOPIN(pin), "EnterPIN": n.EnterPIN(ctx, pin),
-		"ChangePIN": n.ChangePIN(ctx, pin, pin), "UnblockPIN": n.UnblockPIN(ctx, pin, pin),
+		"EnterSOPIN": clustertest.DeviceOf(n).EnterSOPIN(pin), "EnterPIN": clustertest.DeviceOf(n).EnterPIN(ctx, pin),
+		"ChangePIN": clustertest.DeviceOf(n).ChangePIN(ctx, pin, pin), "UnblockPIN": clustertest.DeviceOf(n).UnblockPIN(ctx, pin, pin),
 	} {
 		if !errors.Is(err, node.ErrSealed) {
 			t.Errorf("%s: got %v, want ErrSealed", name, err)

@@ -10,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -47,7 +48,7 @@ func TestFollowersLearnOfACommitAtOnce(t *testing.T) {
 						t.Errorf("a change at a follower took %v", took)
 					}
 					virtualtime.Sleep(1100 * time.Millisecond)
-					clustertest.Must(t, leader.DisableKey(t.Context(), name))
+					clustertest.Must(t, clustertest.ErrOf(leader.Client().KeyDisable(t.Context(), api.KeyRequest{Key: name})))
 					revoked := leader.View().Index()
 					virtualtime.Sleep(3 * hop) // one, and two more if a request was unanswered
 					for _, m := range near {

@@ -30,11 +30,11 @@ func TestAReshareNamesAnEmptiedDataFolder(t *testing.T) {
 		clustertest.WipeMember(emptied)
 		emptied.Start()
 		virtualtime.Sleep(time.Minute)
-		_, err := c.Leader().OpenReshare(t.Context(), node.CeremonyOptions{})
+		_, err := clustertest.CeremoniesOf(c.Leader().Node).OpenReshare(t.Context(), node.CeremonyOptions{})
 		if err == nil {
 			t.Fatal("a reshare was opened")
 		}
-		said := c.Leader().Explain(err).(*api.Error)
+		said := clustertest.APIOf(c.Leader().Node).ToAPIError(err)
 		if said.Code != api.CodeUnavailable || !strings.Contains(said.Hint, "data directory was emptied") ||
 			!strings.Contains(said.Hint, "nodectl node replace "+emptied.Name) {
 			t.Errorf("%#v", said)

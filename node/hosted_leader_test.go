@@ -20,6 +20,7 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -274,15 +275,15 @@ func TestTheCustodianOfTheHostsLeaderStaysDown(t *testing.T) {
 			}
 			virtualtime.Sleep(time.Minute)
 			for _, m := range clustertest.Others(f.Cluster, down) {
-				_, used := m.UseKey(t.Context(), alice, node.KeyUse{Key: "k", Verb: fsm.Sign, Input: []byte("text")})
+				_, used := clustertest.UseAs(t.Context(), m.Node, alice, keys.Operation{Key: "k", Verb: fsm.Sign, Input: []byte("text")})
 				for what, err := range map[string]error{"a use": used, "Ready": m.Ready()} {
 					var led *node.HostLeaderError
 					if errors.Is(err, node.ErrStale) != old || errors.As(err, &led) != old || !old && err != nil {
 						t.Errorf("%s: %s: too old is %v, and the error %v", m.Name, what, old, err)
 					}
 				}
-				if old && !strings.Contains(m.Explain(used).(*api.Error).Hint, "transfer Raft leadership to another member") {
-					t.Errorf("%s: the hint is %s", m.Name, m.Explain(used).(*api.Error).Hint)
+				if old && !strings.Contains(clustertest.APIOf(m.Node).ToAPIError(used).Hint, "transfer Raft leadership to another member") {
+					t.Errorf("%s: the hint is %s", m.Name, clustertest.APIOf(m.Node).ToAPIError(used).Hint)
 				}
 			}
 		}

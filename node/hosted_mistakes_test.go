@@ -15,7 +15,6 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/soft"
 	"github.com/keycustodian/keycustodian/node"
-	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -60,7 +59,7 @@ func TestTheLeadStaysIfAllMembersAreLost(t *testing.T) {
 		if !errors.Is(err, node.ErrNoCluster) {
 			t.Fatalf("Ready returned %v, want ErrNoCluster", err)
 		}
-		advice := err.Error() + leader.Explain(err).(*api.Error).Hint
+		advice := err.Error() + clustertest.APIOf(leader.Node).ToAPIError(err).Hint
 		namesRepair := strings.Contains(advice, lost.ID.String()) && strings.Contains(advice, "restore.md")
 		if !namesRepair || strings.Contains(advice, "init") {
 			t.Errorf("misleading advice: %s", advice)

@@ -20,6 +20,7 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
@@ -33,7 +34,7 @@ func TestAfterAPutBackNothingIsEncryptedUnderALostVersion(t *testing.T) {
 		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
 		f.Create(f.Leader(), "tables", hsm.AES256)
 		f.RestoreHost(func() {
-			if _, err := f.Leader().RotateKey(t.Context(), "tables", fsm.RequestID{}); err != nil {
+			if _, err := f.Leader().Client().KeyRotate(t.Context(), api.KeyRequest{Key: "tables"}); err != nil {
 				t.Fatal(err)
 			}
 		})
@@ -68,13 +69,13 @@ func TestAfterAPutBackAnEncryptionWithoutAFutureIsRefused(t *testing.T) {
 		}
 		rotate := func(name string) {
 			t.Helper()
-			if _, err := f.Leader().RotateKey(t.Context(), name, fsm.RequestID{}); err != nil {
+			if _, err := f.Leader().Client().KeyRotate(t.Context(), api.KeyRequest{Key: name}); err != nil {
 				t.Fatal(err)
 			}
 		}
 		disable := func(ref string) {
 			t.Helper()
-			if err := f.Leader().DisableKey(t.Context(), ref); err != nil {
+			if _, err := f.Leader().Client().KeyDisable(t.Context(), api.KeyRequest{Key: ref}); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -107,7 +108,7 @@ func TestAfterAPutBackAnEncryptionWithoutAFutureIsRefused(t *testing.T) {
 					t.Errorf("%s: %s encrypts: %v", m.Name, ref, err)
 					continue
 				}
-				if said := m.Explain(err).(*api.Error); said.Code != api.CodeWrongState || !strings.Contains(said.Hint, "cluster restore") {
+				if said := clustertest.APIOf(m.Node).ToAPIError(err); said.Code != api.CodeWrongState || !strings.Contains(said.Hint, "cluster restore") {
 					t.Errorf("%s: %s: %+v", m.Name, ref, said)
 				}
 			}
@@ -143,14 +144,14 @@ func TestAfterAPutBackNothingIsEncryptedUnderAVersionThatWillBeDeleted(t *testin
 	synctest.Test(t, func(t *testing.T) {
 		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
 		f.Create(f.Leader(), "k", hsm.AES256)
-		if _, err := f.Leader().RotateKey(t.Context(), "k", fsm.RequestID{}); err != nil {
+		if _, err := f.Leader().Client().KeyRotate(t.Context(), api.KeyRequest{Key: "k"}); err != nil {
 			t.Fatal(err)
 		}
-		if err := f.Leader().DeleteKey(t.Context(), "k@2", 0); err != nil {
+		if _, err := f.Leader().Client().KeyDelete(t.Context(), api.KeyDeleteRequest{Key: "k@2"}); err != nil {
 			t.Fatal(err)
 		}
 		f.RestoreHost(func() {
-			if err := f.Leader().UndeleteKey(t.Context(), "k@2"); err != nil {
+			if _, err := f.Leader().Client().KeyUndelete(t.Context(), api.KeyRequest{Key: "k@2"}); err != nil {
 				t.Fatal(err)
 			}
 		})
@@ -176,7 +177,7 @@ func TestKeysAreUsedAfterAPutBack(t *testing.T) {
 		f.AwaitDevice(restarted)
 		virtualtime.Sleep(time.Minute) // so that it knows the leader
 		use := func(m *nodetest.Member, key string) error {
-			_, err := m.UseKey(t.Context(), alice, node.KeyUse{Key: key, Verb: fsm.Sign, Input: []byte("text")})
+			_, err := clustertest.UseAs(t.Context(), m.Node, alice, keys.Operation{Key: key, Verb: fsm.Sign, Input: []byte("text")})
 			return err
 		}
 		for _, key := range []string{"before", "since"} {
@@ -194,7 +195,7 @@ func TestKeysAreUsedAfterAPutBack(t *testing.T) {
 		ahead.Store(int64(2 * time.Hour))
 		for _, m := range f.Members {
 			err := use(m, "before")
-			if said := m.Explain(err); !errors.Is(err, node.ErrStale) || !strings.Contains(said.(*api.Error).Hint, "cluster restore") {
+			if said := clustertest.APIOf(m.Node).ToAPIError(err); !errors.Is(err, node.ErrStale) || !strings.Contains(said.Hint, "cluster restore") {
 				t.Errorf("%s uses keys for longer than without a majority: %v, %+v", m.Name, err, said)
 			}
 			if err := m.Ready(); err == nil || !strings.Contains(err.Error(), "rolled back") {
@@ -283,7 +284,7 @@ func TestABackupFromBeforeTheClusterIsRefused(t *testing.T) {
 			if err == nil {
 				t.Fatalf("%s does not refuse", m.Name)
 			}
-			said := m.Explain(err).(*api.Error)
+			said := clustertest.APIOf(m.Node).ToAPIError(err)
 			if said.Code != api.CodeWrongState || !strings.Contains(said.Message+said.Hint, "predates this cluster") ||
 				!strings.Contains(said.Hint, "made after the set-up") {
 				t.Errorf("%s: %#v", m.Name, said)

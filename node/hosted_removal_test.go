@@ -337,7 +337,7 @@ func TestAnAbsentMemberThatAnswers(t *testing.T) {
 			status.CanLose.Shares != 0 {
 			t.Errorf("holders %v, what can be lost %+v", holders, status.CanLose)
 		}
-		if _, err := leader.OpenReshare(t.Context(), node.CeremonyOptions{}); !errors.Is(err, fsm.WrongState) ||
+		if _, err := clustertest.CeremoniesOf(leader.Node).OpenReshare(t.Context(), node.CeremonyOptions{}); !errors.Is(err, fsm.WrongState) ||
 			!strings.Contains(err.Error(), away.Name+" is not in the host program's Raft cluster") {
 			t.Errorf("a reshare that gives it a share: %v", err)
 		}

@@ -10,7 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -48,7 +48,7 @@ func TestARestoreDoesNotDisableTheKeyOfTheHostsLog(t *testing.T) {
 		base, stolen := filepath.Join(t.TempDir(), "before.backup"), f.Follower()
 		clustertest.Must(t, os.WriteFile(base, clustertest.Backup(t, f.Cluster), 0o600))
 		f.RestoreHost(func() {
-			_, err := f.Leader().RotateKey(t.Context(), "log", node.RequestID{})
+			_, err := f.Leader().Client().KeyRotate(t.Context(), api.KeyRequest{Key: "log"})
 			clustertest.Must(t, err)
 		})
 

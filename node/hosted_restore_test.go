@@ -33,7 +33,7 @@ func withRollback(t *testing.T, since, test func(*testing.T, *clustertest.Fixtur
 				since(t, f)
 			}
 			f.Create(f.Leader(), "since", hsm.Ed25519)
-			clustertest.Must(t, f.Leader().DisableKey(t.Context(), "disabled"))
+			clustertest.Must(t, clustertest.ErrOf(f.Leader().Client().KeyDisable(t.Context(), api.KeyRequest{Key: "disabled"})))
 		})
 		test(t, f)
 	})
@@ -134,7 +134,7 @@ func TestAHostedRestoreMergesWhatAnUnawareLeaderHasAdded(t *testing.T) {
 				virtualtime.Sleep(10 * time.Second)
 			}
 		}
-		if err := aware.DisableKey(t.Context(), "before"); !errors.As(err, new(*node.HostRestoredError)) {
+		if _, err := aware.Client().KeyDisable(t.Context(), api.KeyRequest{Key: "before"}); !errors.As(err, new(*node.HostRestoredError)) {
 			t.Fatalf("%s has forgotten the rollback: %v", aware.Name, err)
 		}
 		if _, err := clustertest.PlanHostedRestore(t, f.Cluster, operator.Restore{}); err == nil {

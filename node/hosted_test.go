@@ -47,7 +47,7 @@ func TestCustodiansOnAHostsLog(t *testing.T) {
 			t.Fatal(err)
 		}
 		digest := sha256.Sum256([]byte("row 1"))
-		if _, err := key.SignContext(t.Context(), digest[:], crypto.SHA256); err != nil {
+		if _, err := key.WithContext(t.Context()).Sign(nil, digest[:], crypto.SHA256); err != nil {
 			t.Fatal(err)
 		}
 		if n, err := cluster.Leader().Embedder.Count(); err != nil || n != 2 {
@@ -89,13 +89,11 @@ func TestAKeyBeforeTheHostsLog(t *testing.T) {
 		}
 		ciphertexts := map[*nodetest.Member][]byte{}
 		for _, m := range cluster.Members {
-			key, err := m.Key(t.Context(), "log")
+			sealed, err := m.Encrypt(t.Context(), "log", []byte("a data key"), []byte(m.Name))
 			if err != nil {
 				t.Fatal(err)
 			}
-			if ciphertexts[m], err = key.Encrypt(t.Context(), []byte("a data key"), []byte(m.Name)); err != nil {
-				t.Fatal(err)
-			}
+			ciphertexts[m] = sealed.Ciphertext
 			if err := m.KeepState(t.Context()); err != nil {
 				t.Fatal(err)
 			}
@@ -110,7 +108,7 @@ func TestAKeyBeforeTheHostsLog(t *testing.T) {
 				if err != nil {
 					t.Fatal(err)
 				}
-				plain, err := key.DecryptContext(t.Context(), ciphertexts[m], []byte(m.Name))
+				plain, err := n.Decrypt(t.Context(), key.Name(), ciphertexts[m], []byte(m.Name))
 				if err != nil || string(plain) != "a data key" {
 					t.Errorf("%s: %q, %v", m.Name, plain, err)
 				}
@@ -330,7 +328,7 @@ func TestAnUnknownCommandSealsCustodyAlone(t *testing.T) {
 			clustertest.Upgrade(t, m)
 		}
 		f.Eventually("the next version is enabled", func() bool {
-			_, err := f.Leader().Upgrade(t.Context())
+			_, err := f.Leader().Client().ClusterUpgrade(t.Context(), api.UpgradeRequest{})
 			return err == nil
 		})
 		for _, m := range f.Members {
@@ -403,7 +401,7 @@ func TestAHostThatIsPutBack(t *testing.T) {
 				t.Errorf("%s: a key is made in a state that was put back: %v", m.Name, err)
 			}
 			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
-			if err := m.DisableKey(ctx, "before"); err == nil || ctx.Err() != nil {
+			if _, err := m.Client().KeyDisable(ctx, api.KeyRequest{Key: "before"}); err == nil || ctx.Err() != nil {
 				t.Errorf("%s: a key is disabled in a state that was put back: %v", m.Name, err)
 			}
 			cancel()
@@ -478,7 +476,7 @@ func TestALeaderThatKnowsNothingOfWhatIsGone(t *testing.T) {
 			}
 			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 			var back *node.HostRestoredError
-			if err := m.DisableKey(ctx, "before"); !errors.As(err, &back) {
+			if _, err := m.Client().KeyDisable(ctx, api.KeyRequest{Key: "before"}); !errors.As(err, &back) {
 				t.Errorf("%s changes a state that was put back: %v", m.Name, err)
 			}
 			cancel()

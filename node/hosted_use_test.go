@@ -15,7 +15,10 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
+	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -58,34 +61,35 @@ func TestOnlyTheProgramUsesKeysByAnOldState(t *testing.T) {
 			f.CheckSign(m, "k")
 		}
 		m := f.Follower()
-		other := node.Caller{Kind: node.CallerMember, Fingerprint: f.Leader().Fingerprint(), Name: f.Leader().Name}
-		use := func(caller node.Caller) error {
-			_, err := m.UseKey(t.Context(), caller, node.KeyUse{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256})
+		other := local.Caller{Kind: local.CallerMember, Fingerprint: f.Leader().Fingerprint(), Name: f.Leader().Name}
+		use := func(caller local.Caller) error {
+			_, err := clustertest.UseAs(t.Context(), m.Node, caller,
+				keys.Operation{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256})
 			return err
 		}
 		virtualtime.Sleep(time.Minute) // a quorum confirms its state
 		held.Store(true)
 		ahead.Store(int64(48 * time.Hour))
-		if err := use(m.Self()); err != nil {
+		if err := use(clustertest.Self(m.Node)); err != nil {
 			t.Errorf("the program: %v", err)
 		}
 		start := time.Now()
-		if _, err := m.Random(t.Context(), 8); err != nil || time.Since(start) > 0 {
+		if _, err := m.Client().Random(t.Context(), 8); err != nil || time.Since(start) > 0 {
 			t.Errorf("random bytes for the program after %v: %v", time.Since(start), err)
 		}
-		for name, caller := range map[string]node.Caller{"a client": alice, "another node": other} {
+		for name, caller := range map[string]local.Caller{"a client": alice, "another node": other} {
 			if err := use(caller); !errors.Is(err, node.ErrStale) {
 				t.Errorf("%s: %v", name, err)
 			}
 		}
 		f.Network.Isolate(m.Host)
 		f.Eventually("it has no leader", func() bool { return m.Embedder.Leader() == "" })
-		if err := use(m.Self()); !errors.Is(err, node.ErrStale) {
+		if err := use(clustertest.Self(m.Node)); !errors.Is(err, node.ErrStale) {
 			t.Errorf("the program of a member that is cut off: %v", err)
 		}
 		m.Restart()
 		f.Network.Isolate(m.Host)
-		if err := use(m.Self()); !errors.Is(err, node.ErrNoLeader) {
+		if err := use(clustertest.Self(m.Node)); !errors.Is(err, node.ErrNoLeader) {
 			t.Errorf("after a restart: %v", err)
 		}
 	})
@@ -101,11 +105,11 @@ func TestAProgramThatComesBackUsesNoDisabledKey(t *testing.T) {
 		f.CheckSign(m, "k")
 		m.Crash()
 		for i := range 100 { // more than Raft sends in one message
-			if err := f.Leader().LabelKey(t.Context(), "k", map[string]string{"n": fmt.Sprint(i)}); err != nil {
+			if _, err := f.Leader().Client().KeyLabels(t.Context(), api.KeyLabelsRequest{Key: "k", Labels: map[string]string{"n": fmt.Sprint(i)}}); err != nil {
 				t.Fatal(err)
 			}
 		}
-		if err := f.Leader().DisableKey(t.Context(), "k"); err != nil {
+		if _, err := f.Leader().Client().KeyDisable(t.Context(), api.KeyRequest{Key: "k"}); err != nil {
 			t.Fatal(err)
 		}
 		f.Network.Delay(f.Leader().Host, m.Host, 100*time.Millisecond)
@@ -116,7 +120,8 @@ func TestAProgramThatComesBackUsesNoDisabledKey(t *testing.T) {
 		} else if version, _ := m.View().Version(key.ID, 1); version.State != fsm.Enabled {
 			t.Fatal("the member knows already that the key is disabled")
 		}
-		if _, err := m.UseKey(t.Context(), m.Self(), node.KeyUse{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256}); !errors.Is(err,
+		if _, err := clustertest.Use(t.Context(), m.Node,
+			keys.Operation{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256}); !errors.Is(err,
 			fsm.WrongState) {
 			t.Errorf("a disabled key is used: %v", err)
 		}

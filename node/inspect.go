@@ -10,6 +10,8 @@ import (
 )
 
 // View returns a read-only view of this node's copy of the replicated state, which may lag behind the cluster.
+//
+// View is unstable: any release may change the methods of [fsm.View]. Prefer [Node.Client].
 func (n *Node) View() *fsm.View { return n.local.View() }
 
 // Now returns the time of this node's clock.
@@ -22,7 +24,9 @@ func (n *Node) Leads() bool { return n.local.IsLeader() }
 // their permissions, but trusts this node to have authenticated them.
 //
 // Like [Node.Leave], ProposeAs refuses to remove a member that the cluster needs. It disables, enables or deletes a
-// key only if [Node.DisableKey], [Node.EnableKey] or [Node.DeleteKey] would, but it does not request approvals.
+// key only if [Node.Client] would, but it does not request approvals.
+//
+// ProposeAs is unstable: any release may change the commands of package fsm.
 func (n *Node) ProposeAs(ctx context.Context, who dkek.Fingerprint, body fsm.Body) error {
 	if err := n.keys.Load().CheckChange(ctx, body); err != nil {
 		return err
@@ -31,20 +35,6 @@ func (n *Node) ProposeAs(ctx context.Context, who dkek.Fingerprint, body fsm.Bod
 		Header: fsm.Header{Request: local.NewRequestID(), Actor: fsm.Actor{Who: who, Node: n.local.ID()}}, Body: body,
 	})
 	return err
-}
-
-// Self returns the [Caller] that represents the program in which this node runs. It has a member's permissions.
-func (n *Node) Self() Caller { return publicCaller(n.local.SelfCaller()) }
-
-// CallerOf returns the owner of a fingerprint. If the local state does not contain the fingerprint, CallerOf checks
-// the cluster's latest state. If that fails because there is no quorum, the error matches [ErrNoLeader].
-func (n *Node) CallerOf(f dkek.Fingerprint) (Caller, error) {
-	var caller local.Caller
-	err := n.local.DecideWithRecheck(n.local.Context(), n.local.View(), func(view *fsm.View) (err error) {
-		caller, err = local.LookupCaller(view, f)
-		return err
-	})
-	return publicCaller(caller), err
 }
 
 // StateAge returns the time since a quorum last confirmed that this node's state was up to date. It returns zero if

@@ -262,9 +262,6 @@ type InitOptions struct {
 	// NoDualControl leaves Policy.DualControl as it is. Without dual control, one operator can grant access to any key,
 	// and destroy it.
 	NoDualControl bool
-	// RebuiltFrom lists the clusters that this one replaces, newest first, so that their tokens can be added. It turns
-	// on Policy.Rebuilding: see [ErrRebuilding]. It cannot be used if the host's log needs one of [Config].LogKeys.
-	RebuiltFrom []dkek.ClusterID
 }
 
 // Init creates a cluster with this node as its only member, and pins its first operators.
@@ -284,7 +281,7 @@ func (n *Node) Init(ctx context.Context, options InitOptions) (dkek.ClusterID, e
 	if err := n.checkInitFeatures(options); err != nil {
 		return dkek.ClusterID{}, err
 	}
-	command, err := n.buildInitCommand(options, resuming)
+	command, err := n.buildInitCommand(ctx, options, resuming)
 	if err != nil {
 		return dkek.ClusterID{}, err
 	}
@@ -350,19 +347,13 @@ func (n *Node) checkInitFeatures(options InitOptions) error {
 		return local.BadRequest(
 			"cannot create a cluster that requires auditing: configure a required audit sink on this node first")
 	}
-	// LogKeys are the keys with which the host encrypts its log, and no key can be used during a rebuild.
-	logNeedsKey := n.config.Replica != nil && len(n.config.LogKeys) > 0
-	if len(options.RebuiltFrom) > 0 && logNeedsKey {
-		return local.BadRequest("cannot rebuild a cluster on a host program's Raft log this way, because the log " +
-			"needs a key (Config.LogKeys): import the DKEK and the keys step by step instead")
-	}
 	return nil
 }
 
 // buildInitCommand builds the command that creates the cluster, and validates it against an empty state, so that
 // invalid options are rejected before anything is written. If resuming is true, it reuses the cluster ID of the
 // interrupted Init and requires the same operators.
-func (n *Node) buildInitCommand(options InitOptions, resuming bool) (*fsm.Init, error) {
+func (n *Node) buildInitCommand(ctx context.Context, options InitOptions, resuming bool) (*fsm.Init, error) {
 	command := &fsm.Init{
 		Name: options.Name, Member: n.newMember(), Operators: approval.NormaliseOperators(options.Operators),
 		Policy: options.Policy, Hosted: n.config.Replica != nil,
@@ -371,7 +362,7 @@ func (n *Node) buildInitCommand(options InitOptions, resuming bool) (*fsm.Init, 
 	if command.Approvals > 1 && !options.NoDualControl {
 		command.Policy.DualControl = true
 	}
-	command.RebuiltFrom = options.RebuiltFrom
+	command.RebuiltFrom = local.RebuiltFromForTest(ctx)
 	if len(command.RebuiltFrom) > 0 {
 		command.Policy.Rebuilding = true
 	}
@@ -401,3 +392,7 @@ func initialOperatorSet(command *fsm.Init) fsm.OperatorSet {
 	return fsm.OperatorSet{Cluster: command.Cluster, Number: 1, Approvals: command.Approvals,
 		Operators: command.Operators}
 }
+
+// Leave removes this node permanently from its cluster. The node stops soon after: see
+// [Node.Done]. The call is refused if too few reachable members would remain.
+func (n *Node) Leave(ctx context.Context, reason string) error { return n.members.Leave(ctx, reason) }

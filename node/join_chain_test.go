@@ -9,6 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -32,7 +33,7 @@ func TestJoinAfterManyGoverns(t *testing.T) {
 			return size
 		}
 		for i := 0; records() < 1<<20; i++ {
-			opened, err := m.OpenGovern(t.Context(), fsm.Proposal{Operators: operators, Approvals: 1},
+			opened, err := clustertest.CeremoniesOf(m.Node).OpenOperatorChange(t.Context(), fsm.Proposal{Operators: operators, Approvals: 1},
 				node.CeremonyOptions{Reason: strings.Repeat("r", fsm.MaxReasonLen)})
 			if err != nil {
 				t.Fatal(err)

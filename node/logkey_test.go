@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 )
 
@@ -25,7 +26,7 @@ func TestWhatWouldStopTheKeyOfALogIsRefused(t *testing.T) {
 				t.Fatalf("%s: %v", what, err)
 			}
 		}
-		_, err := g.leader().node.OpenKeyRule(t.Context(), "log", 1, nil, node.CeremonyOptions{})
+		_, err := clustertest.OpenKeyRule(t.Context(), g.leader().node, "log", 1, nil, node.CeremonyOptions{})
 		refused("a rule for a key that the program uses", err)
 
 		g.kill(g.members...)
@@ -35,10 +36,10 @@ func TestWhatWouldStopTheKeyOfALogIsRefused(t *testing.T) {
 		}
 		g.write("named")
 		n := g.leader().node
-		_, err = n.OpenKeyRule(t.Context(), "log", 1, nil, node.CeremonyOptions{})
+		_, err = clustertest.OpenKeyRule(t.Context(), n, "log", 1, nil, node.CeremonyOptions{})
 		refused("a rule", err)
-		refused("disable", n.DisableKey(t.Context(), "log"))
-		refused("delete", n.DeleteKey(t.Context(), "log@1", 0))
+		refused("disable", clustertest.ErrOf(n.Client().KeyDisable(t.Context(), api.KeyRequest{Key: "log"})))
+		refused("delete", clustertest.ErrOf(n.Client().KeyDelete(t.Context(), api.KeyDeleteRequest{Key: "log@1"})))
 	})
 }
 
@@ -49,7 +50,7 @@ func TestAProgramWaitsForNoElectionBeforeItHasItsLog(t *testing.T) {
 		g.kill(g.members...)
 		g.opened = func(n *node.Node) {
 			began := time.Now()
-			if _, err := n.ListKeys(t.Context(), node.KeyFilter{}); err != nil || time.Since(began) > 0 {
+			if _, err := n.Client().KeyList(t.Context(), api.KeyListQuery{}); err != nil || time.Since(began) > 0 {
 				t.Errorf("the list of keys took %v: %v", time.Since(began), err)
 			}
 		}
@@ -75,7 +76,7 @@ func TestApproversLetALogStartAgain(t *testing.T) {
 			n, operator := g.leader().node, c.Operators[0]
 			setRule := func(name string, approvals int) {
 				t.Helper()
-				opened, err := g.leader().node.OpenKeyRule(t.Context(), name, approvals, nil, node.CeremonyOptions{})
+				opened, err := clustertest.OpenKeyRule(t.Context(), g.leader().node, name, approvals, nil, node.CeremonyOptions{})
 				if err == nil {
 					err = operator.Approve(t.Context(), g.leader().node, opened.ID)
 				}
@@ -84,11 +85,11 @@ func TestApproversLetALogStartAgain(t *testing.T) {
 				}
 			}
 			setRule("vault", 1)
-			vault, err := n.CreateKey(t.Context(), node.KeySpec{Name: "vault", Type: hsm.AES256})
+			_, err := n.CreateKey(t.Context(), node.KeySpec{Name: "vault", Type: hsm.AES256})
 			if err != nil {
 				t.Fatal(err)
 			}
-			sealed, err := vault.Encrypt(t.Context(), []byte("secret"), nil)
+			sealed, err := n.Encrypt(t.Context(), "vault", []byte("secret"), nil)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -96,9 +97,9 @@ func TestApproversLetALogStartAgain(t *testing.T) {
 			case "rule":
 				setRule("log", 1)
 			case "disable":
-				clustertest.Must(t, n.DisableKey(t.Context(), "log"))
+				clustertest.Must(t, clustertest.ErrOf(n.Client().KeyDisable(t.Context(), api.KeyRequest{Key: "log"})))
 			case "delete":
-				clustertest.Must(t, n.DeleteKey(t.Context(), "log", 0))
+				clustertest.Must(t, clustertest.ErrOf(n.Client().KeyDelete(t.Context(), api.KeyDeleteRequest{Key: "log"})))
 			}
 			virtualtime.Sleep(keyAge / 4)
 			for _, p := range g.members {
@@ -110,7 +111,7 @@ func TestApproversLetALogStartAgain(t *testing.T) {
 
 			var plan *node.RecoveryPlan
 			g.opened = func(n *node.Node) {
-				if _, err := n.Decrypt(t.Context(), "log", sealed, nil); err == nil || !strings.Contains(err.Error(), "PlanLogKey") {
+				if _, err := n.Decrypt(t.Context(), "log", sealed.Ciphertext, nil); err == nil || !strings.Contains(err.Error(), "PlanLogKey") {
 					t.Fatalf("%s: the refusal does not name the way out: %v", stop, err)
 				}
 				if plan == nil {
@@ -124,7 +125,7 @@ func TestApproversLetALogStartAgain(t *testing.T) {
 				if err := n.PermitLogKey(plan, clustertest.SignedBy(t, plan, operator)); err != nil {
 					t.Fatal(err)
 				}
-				if _, err := n.Decrypt(t.Context(), "vault", sealed, nil); err == nil {
+				if _, err := n.Decrypt(t.Context(), "vault", sealed.Ciphertext, nil); err == nil {
 					t.Fatal("the plan counts for another key")
 				}
 			}
@@ -136,9 +137,9 @@ func TestApproversLetALogStartAgain(t *testing.T) {
 			case "rule":
 				setRule("log", 0)
 			case "disable":
-				clustertest.Must(t, g.leader().node.EnableKey(t.Context(), "log"))
+				clustertest.Must(t, clustertest.ErrOf(g.leader().node.Client().KeyEnable(t.Context(), api.KeyRequest{Key: "log"})))
 			case "delete":
-				clustertest.Must(t, g.leader().node.UndeleteKey(t.Context(), "log"))
+				clustertest.Must(t, clustertest.ErrOf(g.leader().node.Client().KeyUndelete(t.Context(), api.KeyRequest{Key: "log"})))
 			}
 			virtualtime.Sleep(2 * time.Minute) // until the state is kept
 			g.kill(g.members...)
@@ -159,7 +160,7 @@ func TestALogThatNeedsAKeyStartsWithoutStaleFor(t *testing.T) {
 		g, c := startSealedCluster(t)
 		n, operator := g.leader().node, c.Operators[0]
 		proposal := fsm.Proposal{Operators: []fsm.Operator{operator.Public()}, Approvals: 1, Policy: fsm.Policy{StaleFor: -1}}
-		opened, err := n.OpenGovern(t.Context(), proposal, node.CeremonyOptions{})
+		opened, err := clustertest.CeremoniesOf(n).OpenOperatorChange(t.Context(), proposal, node.CeremonyOptions{})
 		if err == nil {
 			err = operator.Approve(t.Context(), n, opened.ID)
 		}

@@ -79,7 +79,7 @@ func (l *life) makesKeys() {
 		if err != nil {
 			l.t.Fatal(err)
 		}
-		info, err := key.Info()
+		info, err := l.Members[i%3].Client().KeyShow(l.t.Context(), api.KeyQuery{Key: key.Name()})
 		if err != nil {
 			l.t.Fatal(err)
 		}
@@ -87,7 +87,8 @@ func (l *life) makesKeys() {
 			l.t.Fatal(err)
 		}
 		if kind == hsm.RSA2048 {
-			clustertest.Must(l.t, l.Members[0].SetCertificate(l.t.Context(), key.Name(), clustertest.ChainFor(l.t, key.Public(), time.Hour)))
+			clustertest.Must(l.t,
+				clustertest.ErrOf(l.Members[0].Client().SetCertificate(l.t.Context(), key.Name(), clustertest.ChainFor(l.t, key.Public(), time.Hour))))
 		}
 	}
 	clustertest.ImportPlainKey(l.Cluster, "imported", clustertest.PlainKey(l.t, hsm.HMAC256))
@@ -98,7 +99,7 @@ func (l *life) replacesADevice() {
 	dead.Close()
 	dead.NewDevice()
 	dead.Start()
-	opened, err := l.Leader().OpenProvision(l.t.Context(), node.CeremonyOptions{Node: dead.ID()})
+	opened, err := clustertest.CeremoniesOf(l.Leader().Node).OpenProvision(l.t.Context(), node.CeremonyOptions{Node: dead.ID()})
 	if err != nil {
 		l.t.Fatal(err)
 	}
@@ -111,7 +112,7 @@ func (l *life) replacesADevice() {
 }
 
 func (l *life) reshares() {
-	opened, err := l.Leader().OpenReshare(l.t.Context(), node.CeremonyOptions{})
+	opened, err := clustertest.CeremoniesOf(l.Leader().Node).OpenReshare(l.t.Context(), node.CeremonyOptions{})
 	if err != nil {
 		l.t.Fatal(err)
 	}

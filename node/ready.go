@@ -17,15 +17,6 @@ import (
 // error. Run [Node.HandOnLead] to transfer leadership in that case.
 func (n *Node) Ready() error { return n.api.ReadinessErr(n.local.View()) }
 
-// Explain converts an error of this package to the *[api.Error] that the HTTP API would send for it. It returns
-// nil if err is nil. It is for programs that serve requests themselves.
-func (n *Node) Explain(err error) error {
-	if err == nil {
-		return nil
-	}
-	return n.api.TranslateAndLogError(err)
-}
-
 // apiBackend extends Node with the methods that package httpapi needs, without adding them to the public API.
 type apiBackend struct{ *Node }
 
@@ -33,7 +24,7 @@ type apiBackend struct{ *Node }
 func (n apiBackend) InitCluster(ctx context.Context, settings fsm.Init) error {
 	_, err := n.Init(ctx, InitOptions{
 		Name: settings.Name, Operators: settings.Operators, Approvals: settings.Approvals, Policy: settings.Policy,
-		NoDualControl: !settings.Policy.DualControl, RebuiltFrom: settings.RebuiltFrom,
+		NoDualControl: !settings.Policy.DualControl,
 	})
 	return err
 }

@@ -16,6 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -107,7 +108,7 @@ func (r *resealed) isWhole(seal *hsm.Secret) {
 			return false
 		}
 		digest := sha256.Sum256([]byte("m"))
-		used, err := key.Use(r.t.Context(), node.KeyUse{Verb: fsm.Sign, Input: digest[:], Hash: crypto.SHA256})
+		used, err := clustertest.Use(r.t.Context(), r.Node, keys.Operation{Key: key.Name(), Verb: fsm.Sign, Input: digest[:], Hash: crypto.SHA256})
 		return err == nil && used.Node == r.ID()
 	})
 	if err := r.ShareErr(); err != nil {
@@ -126,7 +127,7 @@ func (r *resealed) isWhole(seal *hsm.Secret) {
 	if err != nil {
 		r.t.Fatal(err)
 	}
-	err = r.EnterPIN(r.t.Context(), clustertest.SecretOf(clustertest.WrongPIN))
+	err = clustertest.DeviceOf(r.Node).EnterPIN(r.t.Context(), clustertest.SecretOf(clustertest.WrongPIN))
 	if after, _ := r.Device.Tries(r.t.Context()); r.files != nil && (!errors.Is(err, node.ErrPINRejected) || after != tries) {
 		r.t.Errorf("a PIN that was rejected before: %v, %v tries after %v", err, after, tries)
 	}
@@ -172,7 +173,7 @@ func TestReseal(t *testing.T) {
 
 		// What the running node writes later is sealed under the new secret too.
 		before := clustertest.ReadFile(r.Config.Memory, "releases")
-		opened, err := r.cluster.Leader().OpenReshare(t.Context(), node.CeremonyOptions{})
+		opened, err := clustertest.CeremoniesOf(r.cluster.Leader().Node).OpenReshare(t.Context(), node.CeremonyOptions{})
 		if err != nil {
 			t.Fatal(err)
 		}

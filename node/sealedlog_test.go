@@ -14,7 +14,6 @@ import (
 
 	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/dev/virtualtime"
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -196,7 +195,7 @@ func TestALogUnderANewVersionStartsAgain(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		g := startSealed(t)
-		if _, err := g.leader().node.RotateKey(t.Context(), "log", fsm.RequestID{}); err != nil {
+		if _, err := g.leader().node.Client().KeyRotate(t.Context(), api.KeyRequest{Key: "log"}); err != nil {
 			t.Fatal(err)
 		}
 		virtualtime.Sleep(2 * keyAge)

@@ -233,7 +233,7 @@ func TestAPINFileIsComparedWithTheChangedPIN(t *testing.T) {
 		m, secrets := f.Leader(), t.TempDir()
 		restartWithFiles(t, m, secrets)
 		const newPIN = "902174"
-		clustertest.Must(t, m.ChangePIN(t.Context(), clustertest.SecretOf(nodetest.PIN), clustertest.SecretOf(newPIN)))
+		clustertest.Must(t, clustertest.DeviceOf(m.Node).ChangePIN(t.Context(), clustertest.SecretOf(nodetest.PIN), clustertest.SecretOf(newPIN)))
 		if _, warnings := clustertest.StatusOn(f.Cluster, m, api.TopicRestart); !strings.Contains(warnings, "pin-source") {
 			t.Errorf("the file has the old PIN, and the warnings are %q", warnings)
 		}

@@ -16,7 +16,6 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 	"github.com/keycustodian/keycustodian/node/internal/hostlog"
-	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/operr"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
@@ -229,15 +228,4 @@ func (n *Node) startFormerBlobPurge(m *local.Membership) {
 		}
 		needsPurge = false
 	})
-}
-
-// persistUsedVersion passes on the result and error of a key operation, after calling PersistUsedVersion if needed.
-func (n *Node) persistUsedVersion(caller Caller, use KeyUse, result keys.OperationResult, err error) (KeyUsed, error) {
-	neededLater := use.Verb&(fsm.Encrypt|fsm.Derive|fsm.MAC) != 0
-	if err == nil && neededLater && caller.Kind == CallerSelf {
-		if err := (apiBackend{n}).PersistUsedVersion(use.Key, result.Version); err != nil {
-			return KeyUsed{}, err
-		}
-	}
-	return KeyUsed(result), err
 }

@@ -12,7 +12,6 @@ import (
 
 	"github.com/keycustodian/keycustodian/dev/testage"
 	"github.com/keycustodian/keycustodian/dev/testtier"
-	"github.com/keycustodian/keycustodian/node"
 	keyage "github.com/keycustodian/keycustodian/node/agent/age"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -74,10 +73,11 @@ func TestAgeAfterAnApproval(t *testing.T) {
 	setUpIn(t, cluster)
 	own := keyage.FormatIdentity("files/backup")
 	sealed, _ := withAge(t, "-e", "a secret", own)
-	rule, err := cluster.Leader().OpenKeyRule(t.Context(), "files/backup", 1, nil, node.CeremonyOptions{})
+	_, err := cluster.Leader().Client().KeyRuleSet(t.Context(), api.KeyRuleRequest{Key: "files/backup", Approvals: 1})
 	if err != nil {
 		t.Fatal(err)
 	}
+	rule := cluster.Leader().Ceremonies()[0]
 	cluster.Approve(rule.ID, 1)
 	cluster.Done(rule.ID)
 	plain, said := withAge(t, "-d", sealed, own)

@@ -38,13 +38,21 @@ func (c *Client) Key(ctx context.Context, name string) (*Key, error) {
 	if _, err := c.Do(ctx, api.KeyPublic, api.KeyQuery{Key: name}, &found); err != nil {
 		return nil, err
 	}
-	public, err := keytype.ParsePublic(found.Public)
-	if err != nil {
-		return nil, fmt.Errorf("client: cannot parse the public key of %.140s: %w", name, err)
-	}
+	return c.NewKey(context.Background(), found)
+}
+
+// NewKey returns a handle to a key version whose public key is already known, without a request. The handle uses ctx
+// for its operations. The handle of a symmetric key has no public key, and cannot sign or decrypt.
+func (c *Client) NewKey(ctx context.Context, found api.PublicKey) (key *Key, err error) {
 	ref := fmt.Sprintf("%s@%d", found.Key, found.Version)
-	return &Key{client: c, ctx: context.Background(), info: found, ref: ref, public: public,
-		batchers: &batcherSet{}}, nil
+	key = &Key{client: c, ctx: ctx, info: found, ref: ref, batchers: &batcherSet{}}
+	if keytype.ByName(found.Type).Symmetric() {
+		return key, nil
+	}
+	if key.public, err = keytype.ParsePublic(found.Public); err != nil {
+		return nil, fmt.Errorf("client: cannot parse the public key of %.140s: %w", found.Key, err)
+	}
+	return key, nil
 }
 
 // WithContext returns a copy of the handle that uses ctx for signing and decryption, since crypto.Signer and
@@ -115,7 +123,7 @@ func (k *Key) Sign(_ io.Reader, digest []byte, opts crypto.SignerOpts) ([]byte, 
 			kind.scheme = api.SchemePSS
 		}
 	default:
-		return nil, fmt.Errorf("client: sign: a key of type %T cannot sign", public)
+		return nil, fmt.Errorf("client: sign: a key of type %s cannot sign", k.Type())
 	}
 	return k.batchers.get(k.client, k.ref, kind).sign(k.ctx, digest)
 }

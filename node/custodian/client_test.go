@@ -34,8 +34,7 @@ import (
 type fixture struct {
 	*testing.T
 	custodian.Custodian
-	cluster   *nodetest.Cluster
-	inProcess bool
+	cluster *nodetest.Cluster
 }
 
 // both runs a test twice, with a client of a cluster and with an embedded node of another
@@ -52,7 +51,7 @@ func both(t *testing.T, members int, test func(*fixture)) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
 				cluster := nodetest.Start(t, members)
-				test(&fixture{t, connect(cluster), cluster, name == "node"})
+				test(&fixture{t, connect(cluster), cluster})
 			})
 		})
 	}
@@ -271,9 +270,6 @@ func TestRefusals(t *testing.T) {
 			{"rotate one version", rotate("ec@1"), api.CodeBadRequest},
 			{"get too many random bytes", random(api.MaxRandom + 1), api.CodeBadRequest},
 		} {
-			if f.inProcess && c.want == api.CodeTooLarge {
-				continue // the limits are those of the network
-			}
 			var said *api.Error
 			if !errors.As(c.err, &said) || said.Code != c.want || said.Node == "" {
 				f.Errorf("%s: %#v, want code %s", c.what, c.err, c.want)
@@ -326,7 +322,7 @@ func TestOtherNodesKeysAreThere(t *testing.T) {
 			f.Fatal(err)
 		}
 		for number := uint32(2); number < 10; number++ {
-			if _, err := maker.RotateKey(f.Context(), "k", node.RequestID{}); err != nil {
+			if _, err := maker.Client().KeyRotate(f.Context(), api.KeyRequest{Key: "k"}); err != nil {
 				f.Fatal(err)
 			}
 			if key, err := f.Key(f.Context(), "k"); err != nil || key.Newest != number {

@@ -9,11 +9,12 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/dev/testtier"
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/envelope"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -39,7 +40,7 @@ func TestACustodianIsANodeOrAClient(t *testing.T) {
 		config := envelope.Config{Key: name}
 		byNode, byClient := sealer(t, member.Node, keys, config), sealer(t, remote, keys, config)
 		ofNode, ofClient := seal(t, byNode, "a value", "users/42"), seal(t, byClient, "a value", "users/42")
-		if _, err := member.RotateKey(t.Context(), name, fsm.RequestID{}); err != nil {
+		if _, err := member.Client().KeyRotate(t.Context(), api.KeyRequest{Key: name}); err != nil {
 			t.Fatal(err)
 		}
 		opens(t, byNode, ofClient, "users/42", "a value")
@@ -62,7 +63,7 @@ func TestACustodianIsANodeOrAClient(t *testing.T) {
 				t.Errorf("%s: rewrapped under version %d, %v", name, version, err)
 			}
 		}
-		if err := member.DisableKey(t.Context(), name+"@1"); err != nil {
+		if _, err := member.Client().KeyDisable(t.Context(), api.KeyRequest{Key: name + "@1"}); err != nil {
 			t.Fatal(err)
 		}
 		opens(t, sealer(t, member.Node, keys, config), ofNode, "users/42", "a value")
@@ -82,7 +83,7 @@ func TestNothingIsSealedUnderADestroyedVersion(t *testing.T) {
 	create(t, member, node.KeySpec{Name: "tables", Type: hsm.AES256})
 	destroy := func(version uint32) {
 		t.Helper()
-		if err := member.DeleteKey(t.Context(), fmt.Sprint("tables@", version), time.Millisecond); err != nil {
+		if err := clustertest.DeleteAfter(t.Context(), member.Node, fmt.Sprint("tables@", version), time.Millisecond); err != nil {
 			t.Fatal(err)
 		}
 		cluster.Eventually("the destruction", func() bool { return member.IsVersionDestroyed("tables", version) })
@@ -93,7 +94,7 @@ func TestNothingIsSealedUnderADestroyedVersion(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := member.RotateKey(t.Context(), "tables", fsm.RequestID{}); err != nil {
+	if _, err := member.Client().KeyRotate(t.Context(), api.KeyRequest{Key: "tables"}); err != nil {
 		t.Fatal(err)
 	}
 	destroy(1)

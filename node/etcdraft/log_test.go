@@ -29,7 +29,7 @@ func (g *group) sign(name string) {
 		}
 		key, err := h.Key(g.t.Context(), name)
 		if err == nil {
-			_, err = key.SignContext(g.t.Context(), digest[:], crypto.SHA256)
+			_, err = key.WithContext(g.t.Context()).Sign(nil, digest[:], crypto.SHA256)
 		}
 		if err != nil {
 			g.t.Errorf("%s: sign: %v", nameOf(h.id), err)

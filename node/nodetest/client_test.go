@@ -2,6 +2,7 @@ package nodetest_test
 
 import (
 	"crypto"
+	"crypto/ecdsa"
 	"crypto/sha256"
 	"testing"
 	"testing/synctest"
@@ -33,8 +34,8 @@ func TestAClientOutlivesAMember(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := local.Verify(t.Context(), digest[:], signature, crypto.SHA256); err != nil {
-			t.Error(err)
+		if !ecdsa.VerifyASN1(local.Public().(*ecdsa.PublicKey), digest[:], signature) {
+			t.Error("the signature is not valid")
 		}
 	})
 }

@@ -34,6 +34,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/transport"
 )
 
@@ -53,7 +54,7 @@ type Options struct {
 	Configure func(*Member)
 	// Blank skips the creation of the DKEK.
 	Blank bool
-	// RebuiltFrom is copied to [node.InitOptions]. It requires Blank, since a rebuild imports its DKEK.
+	// RebuiltFrom is passed to [WithRebuiltFrom]. It requires Blank, since a rebuild imports its DKEK.
 	RebuiltFrom []dkek.ClusterID
 	// Hosted embeds each member in a [Host], whose Raft log the member then uses. Setting the
 	// environment variable KEYCUSTODIAN_TEST_HOSTED enables this option for every cluster.
@@ -114,6 +115,12 @@ func NewOperator(name string) *Operator {
 // encryption key).
 func Start(t testing.TB, n int) *Cluster { return StartWith(t, n, Options{}) }
 
+// WithRebuiltFrom returns a context under which [node.Node.Init] creates a cluster as an earlier release stored it
+// during a rebuild of the given clusters, newest first.
+func WithRebuiltFrom(ctx context.Context, clusters ...dkek.ClusterID) context.Context {
+	return local.WithRebuiltFromForTest(ctx, clusters)
+}
+
 // StartWith is like [Start], but accepts options.
 func StartWith(t testing.TB, n int, options Options) *Cluster {
 	t.Helper()
@@ -126,13 +133,13 @@ func StartWith(t testing.TB, n int, options Options) *Cluster {
 	first := c.NewMember()
 	first.Start()
 	init := node.InitOptions{
-		Name: "test", Approvals: max(options.Approvals, 1), RebuiltFrom: options.RebuiltFrom,
+		Name: "test", Approvals: max(options.Approvals, 1),
 		Policy: options.Policy, NoDualControl: !options.Policy.DualControl,
 	}
 	for _, o := range c.Operators {
 		init.Operators = append(init.Operators, o.Public())
 	}
-	if _, err := first.Init(t.Context(), init); err != nil {
+	if _, err := first.Init(WithRebuiltFrom(t.Context(), options.RebuiltFrom...), init); err != nil {
 		t.Fatalf("init: %v", err)
 	}
 	for range n - 1 {

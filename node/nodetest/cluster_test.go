@@ -2,6 +2,7 @@ package nodetest_test
 
 import (
 	"crypto"
+	"crypto/ecdsa"
 	"crypto/sha256"
 	"testing"
 	"testing/synctest"
@@ -26,12 +27,12 @@ func TestAKeyOutlivesItsMaker(t *testing.T) {
 			t.Fatal(err)
 		}
 		digest := sha256.Sum256([]byte("checkpoint 1"))
-		signature, err := key.SignContext(t.Context(), digest[:], crypto.SHA256)
+		signature, err := key.WithContext(t.Context()).Sign(nil, digest[:], crypto.SHA256)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := key.Verify(t.Context(), digest[:], signature, crypto.SHA256); err != nil {
-			t.Error(err)
+		if !ecdsa.VerifyASN1(key.Public().(*ecdsa.PublicKey), digest[:], signature) {
+			t.Error("the signature is not valid")
 		}
 	})
 }

@@ -51,7 +51,7 @@ func TestAdoptedKeysRetainTheirIDsAndLabels(t *testing.T) {
 		op := s.connect(s.people[0], func(e operator.Event) { events += e.Text + "\n" })
 		defer op.Close()
 		ctx, m := t.Context(), s.nodes[0]
-		must(t, m.LabelKey(ctx, "key-4", map[string]string{"pkcs11.id": "21"}))
+		must(t, clustertest.ErrOf(m.Client().KeyLabels(ctx, api.KeyLabelsRequest{Key: "key-4", Labels: map[string]string{"pkcs11.id": "21"}})))
 		for slot, name := range map[uint32]string{0x20: "mueller", 0x21: "second"} {
 			_, err := op.AdoptObject(ctx, m.Name, slot, name)
 			must(t, err)
@@ -98,7 +98,7 @@ func TestAP192KeyIsImportedAfterTheSetup(t *testing.T) {
 		file, _ := f.KeyOfExistingCard(p192)
 		spec := clustertest.ImportSpec("meter", file)
 		spec.Legacy = true
-		_, err = f.Leader().ImportKey(ctx, spec)
+		_, err = f.Leader().Client().ImportKey(ctx, spec)
 		must(t, err)
 	})
 }

@@ -70,7 +70,7 @@ func wantCurveSignatures(t *testing.T, m *nodetest.Member, keys map[string]crypt
 		var signature struct{ R, S *big.Int }
 		_, err = asn1.Unmarshal(der, &signature)
 		must(t, err)
-		if key.Type() == hsm.ECDSASecp256k1 && signature.S.Cmp(new(big.Int).Rsh(ecKey.Params().N, 1)) > 0 {
+		if hsm.KeyType(key.Type()) == hsm.ECDSASecp256k1 && signature.S.Cmp(new(big.Int).Rsh(ecKey.Params().N, 1)) > 0 {
 			t.Errorf("%s at %s: high S", name, m.Name)
 		}
 	}
@@ -121,9 +121,9 @@ func TestLifecycleOfKeysOnGenericCurves(t *testing.T) {
 			virtualtime.Sleep(10 * time.Second)
 
 			derive := func(name, peer string) []byte {
-				key, err := software.Key(ctx, name)
+				der, err := keytype.MarshalPublic(keys[peer])
 				must(t, err)
-				shared, err := key.Derive(ctx, keys[peer])
+				shared, err := software.Client().Derive(ctx, name, der)
 				must(t, err)
 				return shared
 			}

@@ -92,9 +92,9 @@ func TestARenewedCertificateBlocksTheErasure(t *testing.T) {
 
 		stored, err := device.InspectKey(ctx, 1)
 		must(t, err)
-		must(t, m.SetCertificate(ctx, "root-ca", [][]byte{stored.Certificate}))
+		must(t, clustertest.ErrOf(m.Client().SetCertificate(ctx, "root-ca", [][]byte{stored.Certificate})))
 		want("")
-		must(t, m.SetCertificate(ctx, "root-ca", [][]byte{s.card.certificate}))
+		must(t, clustertest.ErrOf(m.Client().SetCertificate(ctx, "root-ca", [][]byte{s.card.certificate})))
 		want(name)
 		must(t, device.DeleteQuarantined(ctx, 0xCE01))
 		want("")

@@ -168,7 +168,7 @@ func (s cardSite) entering(shares []*dkek.Secret, work func(context.Context, *fo
 	for i, share := range shares {
 		people.Go(func() {
 			for ; ctx.Err() == nil; time.Sleep(time.Second) {
-				if _, err := s.nodes[i].EnterShares(ctx, []*dkek.Secret{share.Clone()}); err == nil {
+				if _, err := clustertest.CeremoniesOf(s.nodes[i].Node).EnterShares(ctx, []*dkek.Secret{share.Clone()}); err == nil {
 					return
 				}
 			}
@@ -360,7 +360,7 @@ func TestKeptCardsProveNoWrongShare(t *testing.T) {
 			opened, err := op.ImportDKEK(t.Context(), api.ImportDKEKRequest{At: at, KCV: dkek.KCVOf(whole).String()})
 			must(t, err)
 			for i, share := range shares {
-				_, err := c.Members[i].EnterShares(t.Context(), []*dkek.Secret{share.Clone()})
+				_, err := clustertest.CeremoniesOf(c.Members[i].Node).EnterShares(t.Context(), []*dkek.Secret{share.Clone()})
 				must(t, err)
 			}
 			_, err = op.Wait(t.Context(), opened)

@@ -55,7 +55,7 @@ func (r *replacing) stealAmongCards() (spare *nodetest.Member) {
 
 func (r *replacing) enterSOPIN(members ...*nodetest.Member) {
 	for _, m := range members {
-		must(r.t, m.EnterSOPIN(clustertest.SecretOf(nodetest.SOPIN)))
+		must(r.t, clustertest.DeviceOf(m.Node).EnterSOPIN(clustertest.SecretOf(nodetest.SOPIN)))
 	}
 }
 

@@ -352,7 +352,7 @@ func TestARekeyContinuesAfterADeviceIsLeftBlank(t *testing.T) {
 		r.cancelAfter(r.wantPlan(rekeySteps), 4)
 		blank := clustertest.BlankDevice(r.Cluster, r.Members[2])
 		virtualtime.Sleep(15 * time.Second)
-		opened, err := r.Leader().OpenProvision(t.Context(), node.CeremonyOptions{Node: blank.ID()})
+		opened, err := clustertest.CeremoniesOf(r.Leader().Node).OpenProvision(t.Context(), node.CeremonyOptions{Node: blank.ID()})
 		must(t, err)
 		r.Approve(opened.ID, 2)
 		r.Done(opened.ID)
@@ -404,7 +404,7 @@ func TestARekeyContinuesAfterItsSharesAreVerifiedInADrill(t *testing.T) {
 		r, card := withOneApprover(t, f.Cluster), f.Members[2]
 		clustertest.MakeKey(t, r.old, "k")
 		spareIsAway.Store(true)
-		opened, err := r.Leader().OpenRekey(t.Context(), node.CeremonyOptions{})
+		opened, err := clustertest.CeremoniesOf(r.Leader().Node).OpenRekey(t.Context(), node.CeremonyOptions{})
 		must(t, err)
 		r.Approve(opened.ID, 1)
 		if row := clustertest.AwaitEnd(r.Cluster, opened.ID); row.Outcome != fsm.OutcomeUnproven {

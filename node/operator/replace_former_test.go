@@ -9,13 +9,14 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 // removeSecondOperator leaves the operators' cluster files as they are.
 func (r *replacing) removeSecondOperator() {
 	alone := fsm.Proposal{Operators: []fsm.Operator{r.Operators[0].Public()}, Approvals: 1}
-	c, err := r.Leader().OpenGovern(r.t.Context(), alone, node.CeremonyOptions{})
+	c, err := clustertest.CeremoniesOf(r.Leader().Node).OpenOperatorChange(r.t.Context(), alone, node.CeremonyOptions{})
 	must(r.t, err)
 	r.Approve(c.ID, 2)
 	r.Done(c.ID)

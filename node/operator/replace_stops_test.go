@@ -53,7 +53,7 @@ func (r *replacing) reshareAmong(holders ...*nodetest.Member) {
 }
 
 func (r *replacing) provision(m *nodetest.Member) {
-	c, err := r.Leader().OpenProvision(r.t.Context(), node.CeremonyOptions{Node: m.ID()})
+	c, err := clustertest.CeremoniesOf(r.Leader().Node).OpenProvision(r.t.Context(), node.CeremonyOptions{Node: m.ID()})
 	must(r.t, err)
 	r.Approve(c.ID, 2)
 	r.Done(c.ID)
@@ -90,7 +90,7 @@ func TestATheftStopsWhileOnlyTheFormerDKEKHasFiles(t *testing.T) {
 
 		_, err := r.as(0).Backup(t.Context(), filepath.Join(r.folder(0), "before-rekey-"+r.status().DKEK.KCV+".backup"))
 		must(t, err)
-		byHand, err := r.Leader().OpenRekey(t.Context(), node.CeremonyOptions{})
+		byHand, err := clustertest.CeremoniesOf(r.Leader().Node).OpenRekey(t.Context(), node.CeremonyOptions{})
 		must(t, err)
 		r.Approve(byHand.ID, 2)
 		r.Done(byHand.ID)

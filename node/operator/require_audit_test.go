@@ -107,7 +107,7 @@ func TestPlansRefuseANodeWithoutARequiredSink(t *testing.T) {
 	withReplacement(t, func(t *testing.T, r *replacing) {
 		setSinks(t, true, r.Members...)
 		cluster, _ := r.Leader().View().Cluster()
-		opened, err := r.Leader().OpenGovern(t.Context(), fsm.Proposal{
+		opened, err := clustertest.CeremoniesOf(r.Leader().Node).OpenOperatorChange(t.Context(), fsm.Proposal{
 			Operators: cluster.Operators.Operators, Approvals: 2, Policy: fsm.Policy{RequireAudit: true},
 		}, node.CeremonyOptions{})
 		must(t, err)

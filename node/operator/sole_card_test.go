@@ -185,7 +185,7 @@ func TestTheFormerDKEKReplacesALostEscrowOfARekey(t *testing.T) {
 		if err := s.runWithKey(rekey, 1); !errors.Is(err, context.Canceled) {
 			t.Fatal(err)
 		}
-		opened, err := s.old.OpenReshare(t.Context(), node.CeremonyOptions{})
+		opened, err := clustertest.CeremoniesOf(s.old.Node).OpenReshare(t.Context(), node.CeremonyOptions{})
 		must(t, err)
 		virtualtime.Sleep(5 * time.Second)
 		if row, _ := s.old.View().Ceremony(opened.ID); !strings.Contains(row.Detail, "needs an escrow") {

@@ -18,7 +18,9 @@ import (
 	"github.com/keycustodian/keycustodian/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/envelope"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/raftfsm"
 	"github.com/keycustodian/keycustodian/transport"
@@ -144,7 +146,7 @@ func TestFollowersReadAfterARewrap(t *testing.T) {
 		all := startServers(t, 3)
 		all[0].put("row", "value")
 		all[0].rotateAndRewrap()
-		must(t, all[0].node.DisableKey(t.Context(), "rows@1"))
+		must(t, clustertest.ErrOf(all[0].node.Client().KeyDisable(t.Context(), api.KeyRequest{Key: "rows@1"})))
 		all[1].expect("row", "value")
 		if err := all[2].set(t.Context(), "row", nil); !errors.Is(err, raft.ErrNotLeader) {
 			t.Errorf("a write at a follower: %v", err)

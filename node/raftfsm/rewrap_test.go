@@ -50,27 +50,27 @@ func (s *server) dataKey(row string) (id [16]byte, wrapped []byte) {
 
 func (s *server) rotate() {
 	s.t.Helper()
-	_, err := s.node.RotateKey(s.t.Context(), "rows", node.RequestID{})
+	_, err := s.node.Client().KeyRotate(s.t.Context(), api.KeyRequest{Key: "rows"})
 	must(s.t, err)
 }
 
 // rotateBeforeRewrap disables version 1 so that the leader cannot rewrap its data keys, and lets an operator rotate.
 func (s *server) rotateBeforeRewrap() {
 	s.t.Helper()
-	must(s.t, s.node.DisableKey(s.t.Context(), "rows@1"))
+	must(s.t, clustertest.ErrOf(s.node.Client().KeyDisable(s.t.Context(), api.KeyRequest{Key: "rows@1"})))
 	clustertest.Call(s.cluster, s.cluster.Members[0], api.KeyRotate, api.KeyRequest{Key: "rows"}, nil)
 }
 
 // deleteNow deletes key versions with the shortest waiting period, and leaves time for their destruction.
 func (s *server) deleteNow(ref string) {
 	s.t.Helper()
-	must(s.t, s.node.DeleteKey(s.t.Context(), ref, time.Millisecond))
+	must(s.t, clustertest.DeleteAfter(s.t.Context(), s.node, ref, time.Millisecond))
 	virtualtime.Sleep(5 * time.Second)
 }
 
 func (s *server) expectVersion(number int, state string, dataKeys int) {
 	s.t.Helper()
-	key, err := s.node.ShowKey(s.t.Context(), "rows")
+	key, err := s.node.Client().KeyShow(s.t.Context(), api.KeyQuery{Key: "rows"})
 	must(s.t, err)
 	if v := key.Versions[number-1]; v.State != state || v.DataKeys != dataKeys {
 		s.t.Fatalf("version %d is %s with %d data keys, want %s with %d", number, v.State, v.DataKeys, state, dataKeys)
@@ -113,7 +113,7 @@ func TestAFailedRewrapIsReportedAndRetried(t *testing.T) {
 		a.rotateBeforeRewrap()
 		a.expectWarning("nodectl key enable rows@VERSION")
 		a.member.Device.Plan(hsmtest.Plan{Op: hsmtest.OpOpen, Err: hsm.ErrDecryption, Times: 1000})
-		must(t, a.node.EnableKey(t.Context(), "rows@1"))
+		must(t, clustertest.ErrOf(a.node.Client().KeyEnable(t.Context(), api.KeyRequest{Key: "rows@1"})))
 		virtualtime.Sleep(time.Minute)
 		a.expectWarning("")
 		virtualtime.Sleep(5 * time.Minute)
@@ -132,12 +132,12 @@ func TestAKeyWithARuleIsNotRewrappedUnasked(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a := startServers(t, 1)[0]
 		a.put("row", "value")
-		rule, err := a.node.OpenKeyRule(t.Context(), "rows", 1, nil, node.CeremonyOptions{})
+		rule, err := clustertest.OpenKeyRule(t.Context(), a.node, "rows", 1, nil, node.CeremonyOptions{})
 		must(t, err)
 		a.cluster.Approve(rule.ID, 1)
 		a.cluster.Done(rule.ID)
 		clustertest.WithApprovals(a.cluster, func() error {
-			_, err := a.node.RotateKey(t.Context(), "rows", node.RequestID{})
+			_, err := a.node.Client().KeyRotate(t.Context(), api.KeyRequest{Key: "rows"})
 			return err
 		})
 		virtualtime.Sleep(6 * time.Minute)
@@ -166,8 +166,8 @@ func TestADeletionWaitsForTheDataKeys(t *testing.T) {
 		c.expectWarning("the deletion of key versions waits, because they wrap data keys of the host program: rows@1")
 
 		// Follow the advice. The new leader rewraps, although another one saw the rotation.
-		must(t, b.node.UndeleteKey(t.Context(), "rows@1"))
-		must(t, b.node.EnableKey(t.Context(), "rows@1"))
+		must(t, clustertest.ErrOf(b.node.Client().KeyUndelete(t.Context(), api.KeyRequest{Key: "rows@1"})))
+		must(t, clustertest.ErrOf(b.node.Client().KeyEnable(t.Context(), api.KeyRequest{Key: "rows@1"})))
 		virtualtime.Sleep(2 * time.Second)
 		b.deleteNow("rows@1")
 		b.expectVersion(1, api.VersionDestroyed, 0)
@@ -216,7 +216,7 @@ func TestTheLastVersionThatWrapsDataKeysCannotBeDeleted(t *testing.T) {
 		a := startServers(t, 1)[0]
 		refused := func(ref string) {
 			t.Helper()
-			err := a.node.DeleteKey(t.Context(), ref, time.Millisecond)
+			err := clustertest.DeleteAfter(t.Context(), a.node, ref, time.Millisecond)
 			if err == nil || !strings.Contains(err.Error(), "wraps 1 data key of the host program") {
 				t.Fatalf("%s: %v", ref, err)
 			}
@@ -228,8 +228,8 @@ func TestTheLastVersionThatWrapsDataKeysCannotBeDeleted(t *testing.T) {
 		a.deleteNow("rows@1")
 		refused("rows")
 		refused("rows@2") // the data key is under version 1, and needs another version to move to
-		must(t, a.node.UndeleteKey(t.Context(), "rows@1"))
-		must(t, a.node.EnableKey(t.Context(), "rows@1"))
+		must(t, clustertest.ErrOf(a.node.Client().KeyUndelete(t.Context(), api.KeyRequest{Key: "rows@1"})))
+		must(t, clustertest.ErrOf(a.node.Client().KeyEnable(t.Context(), api.KeyRequest{Key: "rows@1"})))
 		a.expect("row", "value")
 	})
 }
@@ -247,7 +247,7 @@ func TestAWholeKeyThatWrapsDataKeysIsNotDestroyed(t *testing.T) {
 		if a.set(t.Context(), "pending", nil) == nil {
 			t.Error("a write was accepted under a deleted key")
 		}
-		must(t, a.node.UndeleteKey(t.Context(), "rows"))
+		must(t, clustertest.ErrOf(a.node.Client().KeyUndelete(t.Context(), api.KeyRequest{Key: "rows"})))
 		a.expect("row", "value")
 	})
 }

@@ -53,7 +53,7 @@ func TestANodeThatMissedARotationDoesNotChooseTheVersion(t *testing.T) {
 	s.must("PUT db/keys/k", "")
 	lagging, plaintext := cluster.Follower(), object("plaintext", b64("a"))
 	cluster.Eventually("the follower has the key", func() bool {
-		_, err := lagging.ShowKey(t.Context(), "db/k")
+		_, err := lagging.Client().KeyShow(t.Context(), api.KeyQuery{Key: "db/k"})
 		return err == nil
 	})
 	old := s.must("PUT db/encrypt/k", plaintext)["ciphertext"]

@@ -15,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
+	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
 // A cluster in which an earlier release has left a rebuild unfinished opens, and explains how it becomes usable.
@@ -35,8 +36,8 @@ func TestAStoredRebuildIsEndedByHand(t *testing.T) {
 		t.Fatal(err)
 	}
 	public, _ := x509.MarshalPKIXPublicKey(p.Key.Public())
-	_, err = n.Init(t.Context(), node.InitOptions{
-		Name: "new", Operators: []node.Operator{{Name: "alice", Public: public}}, RebuiltFrom: []dkek.ClusterID{{1}},
+	_, err = n.Init(nodetest.WithRebuiltFrom(t.Context(), dkek.ClusterID{1}), node.InitOptions{
+		Name: "new", Operators: []node.Operator{{Name: "alice", Public: public}},
 	})
 	if n.Close(t.Context()); err != nil {
 		t.Fatal(err)

@@ -16,6 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/custodian"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -116,7 +117,7 @@ func TestAVersionComesBack(t *testing.T) {
 func TestApprovedUsesLetKubernetesStart(t *testing.T) {
 	t.Parallel()
 	cluster, remote, custodian := withKey(t)
-	rule, err := cluster.Leader().OpenKeyRule(t.Context(), "k8s/etcd", 1, nil, node.CeremonyOptions{})
+	rule, err := clustertest.OpenKeyRule(t.Context(), cluster.Leader().Node, "k8s/etcd", 1, nil, node.CeremonyOptions{})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -188,7 +188,7 @@ func (n *notary) registerText(ctx context.Context, text []byte) (number int, sig
 	if err != nil {
 		return 0, nil, err
 	}
-	signature, err = key.SignContext(ctx, digest(number, text), crypto.SHA256)
+	signature, err = key.WithContext(ctx).Sign(nil, digest(number, text), crypto.SHA256)
 	return number, signature, err
 }
 

@@ -63,7 +63,7 @@ func shareFile(row *fsm.SharingRow) string { return ShareFileName(row.Plan.Epoch
 // OpenProvision opens a provision at a member.
 func OpenProvision(t *testing.T, m *nodetest.Member, options node.CeremonyOptions) fsm.CeremonyID {
 	t.Helper()
-	opened, err := m.OpenProvision(t.Context(), options)
+	opened, err := CeremoniesOf(m.Node).OpenProvision(t.Context(), options)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -73,7 +73,7 @@ func OpenProvision(t *testing.T, m *nodetest.Member, options node.CeremonyOption
 // OpenReshare opens a reshare at a member.
 func OpenReshare(t *testing.T, m *nodetest.Member, options node.CeremonyOptions) fsm.CeremonyID {
 	t.Helper()
-	opened, err := m.OpenReshare(t.Context(), options)
+	opened, err := CeremoniesOf(m.Node).OpenReshare(t.Context(), options)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -9,13 +9,14 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/internal/ceremony"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
 // OpenExport opens an export of the DKEK at a member.
 func OpenExport(t *testing.T, m *nodetest.Member, options node.CeremonyOptions) fsm.CeremonyID {
 	t.Helper()
-	opened, err := m.OpenExport(t.Context(), options)
+	opened, err := CeremoniesOf(m.Node).OpenDKEKExport(t.Context(), options)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -29,7 +30,8 @@ func ExportShare(c *nodetest.Cluster, m *nodetest.Member) (file []byte, share *s
 	key := secret.Random(keyblob.ShareKeySize)
 	c.Eventually(m.Name+" makes its file", func() bool {
 		var err error
-		if _, file, err = m.ExportShare(c.T.Context(), key); err != nil && !errors.Is(err, fsm.WrongState) {
+		if _, file, err = CeremoniesOf(m.Node).ExportShare(c.T.Context(), Self(m.Node), key); err != nil &&
+			!errors.Is(err, fsm.WrongState) {
 			c.T.Fatalf("%s: %v", m.Name, err)
 		}
 		return err == nil
@@ -44,7 +46,7 @@ func ExportShare(c *nodetest.Cluster, m *nodetest.Member) (file []byte, share *s
 // ConfirmWritten tells a member that the file with its share was written.
 func ConfirmWritten(c *nodetest.Cluster, m *nodetest.Member, id fsm.CeremonyID) {
 	c.T.Helper()
-	if err := m.ShareWritten(c.T.Context(), id, dkek.Hash{1}); err != nil {
+	if err := CeremoniesOf(m.Node).RecordFileWritten(c.T.Context(), id, "", dkek.Hash{1}); err != nil {
 		c.T.Fatalf("%s: %v", m.Name, err)
 	}
 }
@@ -77,9 +79,9 @@ func KCVOfShares(t *testing.T, shares ...*dkek.Secret) dkek.KCV {
 }
 
 // OpenImport opens an import of a DKEK at a member.
-func OpenImport(t *testing.T, m *nodetest.Member, kcv dkek.KCV, parts ...node.ImportPart) fsm.CeremonyID {
+func OpenImport(t *testing.T, m *nodetest.Member, kcv dkek.KCV, parts ...ceremony.ImportPart) fsm.CeremonyID {
 	t.Helper()
-	opened, err := m.OpenImport(t.Context(), parts, kcv, node.CeremonyOptions{})
+	opened, err := CeremoniesOf(m.Node).OpenDKEKImport(t.Context(), parts, kcv, node.CeremonyOptions{})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -87,15 +89,15 @@ func OpenImport(t *testing.T, m *nodetest.Member, kcv dkek.KCV, parts ...node.Im
 }
 
 // ImportPart says that this number of files is entered at a member.
-func ImportPart(m *nodetest.Member, files int) node.ImportPart {
-	return node.ImportPart{Node: m.ID(), Files: files}
+func ImportPart(m *nodetest.Member, files int) ceremony.ImportPart {
+	return ceremony.ImportPart{Node: m.ID(), Files: files}
 }
 
 // EnterShares enters the shares once the member knows that the import was approved.
 func EnterShares(c *nodetest.Cluster, m *nodetest.Member, shares ...*dkek.Secret) {
 	c.T.Helper()
 	c.Eventually(m.Name+" takes its shares", func() bool {
-		_, err := m.EnterShares(c.T.Context(), shares)
+		_, err := CeremoniesOf(m.Node).EnterShares(c.T.Context(), shares)
 		if err != nil && !errors.Is(err, fsm.WrongState) {
 			c.T.Fatalf("%s: %v", m.Name, err)
 		}

@@ -30,11 +30,6 @@ import (
 // LocalOf returns what all parts of a node share.
 func LocalOf(n *node.Node) *local.Node { return *field[*local.Node](n) }
 
-// LocalCaller returns a caller in the form that the parts of a node accept.
-func LocalCaller(c node.Caller) local.Caller {
-	return local.Caller{Kind: c.Kind, Fingerprint: c.Fingerprint, Name: c.Name}
-}
-
 // MembersOf returns the part of a node that knows the other members.
 func MembersOf(n *node.Node) *members.Manager { return *field[*members.Manager](n) }
 

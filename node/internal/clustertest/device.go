@@ -118,7 +118,8 @@ func StartScratch(
 
 // OpenDrillAt opens and approves a drill at a member.
 func OpenDrillAt(c *nodetest.Cluster, m *nodetest.Member) (fsm.CeremonyID, error) {
-	opened, err := c.Leader().OpenDrill(c.T.Context(), node.CeremonyOptions{Node: m.ID(), Expires: 10 * time.Minute})
+	opened, err := CeremoniesOf(c.Leader().Node).OpenDrill(c.T.Context(),
+		node.CeremonyOptions{Node: m.ID(), Expires: 10 * time.Minute})
 	if err != nil {
 		return fsm.CeremonyID{}, err
 	}

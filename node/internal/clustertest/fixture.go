@@ -28,7 +28,7 @@ func Start(t testing.TB, n int, options nodetest.Options) *Fixture {
 // Provision opens and approves the ceremony that puts the DKEK into a member's blank device.
 func (f *Fixture) Provision(m *nodetest.Member) {
 	f.T.Helper()
-	opened, err := m.OpenProvision(f.T.Context(), node.CeremonyOptions{})
+	opened, err := CeremoniesOf(m.Node).OpenProvision(f.T.Context(), node.CeremonyOptions{})
 	if err != nil {
 		f.T.Fatalf("open provision: %v", err)
 	}

@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyfile"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -35,7 +36,7 @@ func (f *Fixture) RestartReady(m *nodetest.Member) {
 // Destroy deletes a key and waits until all devices have confirmed it.
 func (f *Fixture) Destroy(m *nodetest.Member, name string) {
 	f.T.Helper()
-	if err := m.DeleteKey(f.T.Context(), name, time.Millisecond); err != nil {
+	if err := DeleteAfter(f.T.Context(), m.Node, name, time.Millisecond); err != nil {
 		f.T.Fatal(err)
 	}
 	f.Eventually(name+" is destroyed", func() bool {
@@ -48,7 +49,7 @@ func (f *Fixture) Destroy(m *nodetest.Member, name string) {
 // OpenExport opens the export of a key and waits until every member knows it.
 func (f *Fixture) OpenExport(m *nodetest.Member, ref string) fsm.CeremonyID {
 	f.T.Helper()
-	opened, err := m.OpenKeyExport(f.T.Context(), ref,
+	opened, err := OpenKeyExport(f.T.Context(), m.Node, ref,
 		node.CeremonyOptions{Purpose: "moves", Expires: 10 * time.Minute})
 	if err != nil {
 		f.T.Fatalf("open the export of %s: %v", ref, err)
@@ -76,14 +77,15 @@ func (f *Fixture) CheckUnwrap(file []byte, want *node.Key) {
 		}
 		return want.Public().(interface{ Equal(crypto.PublicKey) bool }).Equal(public)
 	}
-	if object.Type != want.Type() || key.Type != want.Type() || !same(object.Public) || !same(key.Public) {
+	if object.Type != hsm.KeyType(want.Type()) || key.Type != hsm.KeyType(want.Type()) || !same(object.Public) ||
+		!same(key.Public) {
 		f.T.Errorf("%s: the file says %s, and holds %s", want.Name(), key.Type, object.Type)
 	}
 	// An export has the name of its version, or else the label that the key arrived with.
 	if strings.HasPrefix(key.Label, want.Name()+"@") {
 		return
 	}
-	info, err := want.Info()
+	info, err := f.Leader().Client().KeyShow(ctx, api.KeyQuery{Key: want.Name()})
 	if err != nil {
 		f.T.Fatal(err)
 	}
@@ -139,8 +141,8 @@ func (f *Fixture) KeyOfExistingCard(keyType hsm.KeyType) (file []byte, public cr
 }
 
 // ImportSpec returns the request to import a file under a name.
-func ImportSpec(name string, file []byte) node.ImportSpec {
-	return node.ImportSpec{KeySpec: node.KeySpec{Name: name}, File: file}
+func ImportSpec(name string, file []byte) api.KeyImportRequest {
+	return api.KeyImportRequest{Name: name, File: file}
 }
 
 // BlobOf returns the wrapped key in a file.

@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/keys"
+	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -37,8 +38,8 @@ func (f *Fixture) MeasureLatency(m *nodetest.Member) (longest time.Duration, wai
 	f.T.Helper()
 	for range 200 {
 		began := time.Now()
-		use := node.KeyUse{Key: "k", Verb: fsm.Sign, Input: make([]byte, 32), Hash: crypto.SHA256}
-		if _, err := m.UseKey(f.T.Context(), m.Self(), use); err != nil {
+		use := keys.Operation{Key: "k", Verb: fsm.Sign, Input: make([]byte, 32), Hash: crypto.SHA256}
+		if _, err := Use(f.T.Context(), m.Node, use); err != nil {
 			f.T.Error(err)
 		}
 		took := time.Since(began)
@@ -65,7 +66,7 @@ func PauseSignAt(
 		}
 	}, nil)
 	go func() {
-		_, err := key.SignContext(t.Context(), Digest[:], SignerOpts(key))
+		_, err := key.WithContext(t.Context()).Sign(nil, Digest[:], SignerOpts(key))
 		signed <- err
 	}()
 	<-reached
@@ -116,7 +117,7 @@ func (f *Fixture) CheckSign(m *nodetest.Member, name string) {
 	if err != nil {
 		f.T.Fatal(err)
 	}
-	signature, err := key.SignContext(f.T.Context(), Digest[:], SignerOpts(key))
+	signature, err := key.WithContext(f.T.Context()).Sign(nil, Digest[:], SignerOpts(key))
 	if err != nil {
 		f.T.Fatalf("sign with %s: %v", name, err)
 	}
@@ -155,7 +156,7 @@ func Verify(t testing.TB, public crypto.PublicKey, signature []byte) {
 
 // SignerOpts returns the options with which a key signs [Digest].
 func SignerOpts(key *node.Key) crypto.SignerOpts {
-	if key.Type().SignsMessages() {
+	if hsm.KeyType(key.Type()).SignsMessages() {
 		return crypto.Hash(0)
 	}
 	return crypto.SHA256
@@ -173,7 +174,7 @@ func MakeKeys(t *testing.T, m *nodetest.Member, prefix string, count int) {
 }
 
 // AddUser adds a client with its own fingerprint.
-func AddUser(f *Fixture, name string, prefixes []string, verbs fsm.Verbs) node.Caller {
+func AddUser(f *Fixture, name string, prefixes []string, verbs fsm.Verbs) local.Caller {
 	f.T.Helper()
 	public, _, err := ed25519.GenerateKey(rand.Reader)
 	if err != nil {
@@ -188,5 +189,5 @@ func AddUser(f *Fixture, name string, prefixes []string, verbs fsm.Verbs) node.C
 	if err := f.Leader().ProposeAs(f.T.Context(), f.Operators[0].Public().Fingerprint(), body); err != nil {
 		f.T.Fatal(err)
 	}
-	return node.Caller{Kind: node.CallerClient, Fingerprint: fingerprint, Name: name}
+	return local.Caller{Kind: local.CallerClient, Fingerprint: fingerprint, Name: name}
 }

@@ -45,7 +45,7 @@ func Others(c *nodetest.Cluster, but *nodetest.Member) []*nodetest.Member {
 func RotateKey(c *nodetest.Cluster, m *nodetest.Member) {
 	c.T.Helper()
 	old := m.Fingerprint()
-	f, err := m.RotateNodeKey(c.T.Context())
+	f, err := MembersOf(m.Node).RotateNodeKey(c.T.Context())
 	if err != nil {
 		c.T.Fatalf("%s: %v", m.Name, err)
 	}

@@ -34,17 +34,17 @@ func OpenRekeyStep(c *nodetest.Cluster) (id fsm.CeremonyID) {
 		ctx, leader, options := c.T.Context(), c.Leader(), node.CeremonyOptions{}
 		switch view := leader.View(); RekeyStatus(c).Step {
 		case api.RekeyDone, api.RekeyDeal:
-			opened, openErr = leader.OpenRekey(ctx, options)
+			opened, openErr = CeremoniesOf(leader.Node).OpenRekey(ctx, options)
 		case api.RekeyRewrap:
-			opened, openErr = leader.OpenRewrap(ctx,
-				c.Members[0].ID(), c.Members[min(1, len(c.Members)-1)].ID(), options)
+			opened, openErr = CeremoniesOf(leader.Node).OpenRewrap(ctx, c.Members[0].ID(),
+				c.Members[min(1, len(c.Members)-1)].ID(), options)
 		case api.RekeyRefill:
 			options.Node = slices.MinFunc(view.MembersWithFormerDKEK(),
 				func(a, b *fsm.Member) int { return cmp.Compare(a.Name, b.Name) }).ID
-			opened, openErr = leader.OpenProvision(ctx, options)
+			opened, openErr = CeremoniesOf(leader.Node).OpenProvision(ctx, options)
 		case api.RekeyRetire:
 			former, _ := view.FormerSharing()
-			opened, openErr = leader.OpenRetire(ctx, former.KCV, options)
+			opened, openErr = CeremoniesOf(leader.Node).OpenRetire(ctx, former.KCV, options)
 		default:
 			openErr = nil
 			return true

@@ -10,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
@@ -77,12 +78,13 @@ func CheckSignAt(t *testing.T, m *nodetest.Member, name string) {
 		t.Fatalf("%s: %s: %v", m.Name, name, err)
 	}
 	digest := sha256.Sum256([]byte(name))
-	signature, err := key.SignContext(t.Context(), digest[:], crypto.SHA256)
-	if err == nil {
-		err = key.Verify(t.Context(), digest[:], signature, crypto.SHA256)
-	}
+	signature, err := key.WithContext(t.Context()).Sign(nil, digest[:], crypto.SHA256)
 	if err != nil {
 		t.Fatalf("%s: %s: %v", m.Name, name, err)
+	}
+	request := api.VerifyRequest{Key: name, Hash: api.SHA256, Input: digest[:], Signature: signature}
+	if verified, err := m.Client().KeyVerify(t.Context(), request); err != nil || !verified.Valid {
+		t.Fatalf("%s: %s: the signature is not valid: %v", m.Name, name, err)
 	}
 }
 

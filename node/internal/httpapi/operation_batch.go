@@ -46,9 +46,7 @@ func (r *request) performBatch(ctx context.Context, b keys.Batch) ([]keys.ItemRe
 		return nil, local.Malformed("the request has %d inputs, but must have 1 to %d", len(b.Items), api.MaxInputs)
 	}
 	for _, item := range b.Items {
-		limit := keys.MaxInputLen(b.Verb)
-		isTooLarge := len(item.Input) > limit || len(item.Additional) > api.MaxMessage
-		if isTooLarge && r.caller.Role != roleHost { // the host program's data does not cross the network
+		if limit := keys.MaxInputLen(b.Verb); len(item.Input) > limit || len(item.Additional) > api.MaxMessage {
 			return nil, &api.Error{Code: api.CodeTooLarge,
 				Message: fmt.Sprintf("too much data: the input has %d bytes (limit %d), "+
 					"and the additional data has %d (limit %d)",

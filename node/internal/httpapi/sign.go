@@ -6,6 +6,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/pki/tobesigned"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/keys"
 )
@@ -33,6 +34,10 @@ func handleSign(ctx context.Context, r *request, q *api.SignRequest) (api.SignRe
 	// Attach q.Message, if any, so that approvers can inspect the message instead of its digest.
 	if ctx, err = withAttachment(ctx, q, hash); err != nil {
 		return api.SignResponse{}, err
+	}
+	if r.caller.Role == roleHost && hash == 0 && len(q.Inputs) == 1 {
+		// The input is the whole message. A remote client would send it again when the node requests it.
+		ctx = tobesigned.WithMessage(ctx, q.Inputs[0])
 	}
 	items := make([]api.Item, len(q.Inputs))
 	for i, input := range q.Inputs {

@@ -13,7 +13,7 @@
 //
 //   - [Keys.Create], [Keys.Rotate], [Keys.ImportKey] and [Keys.Adopt] add versions, in the steps that
 //     create_version.go describes. Adopt takes its key from a quarantined object in the device.
-//   - [Keys.Perform] signs, decrypts or performs another operation. It can forward the operation to
+//   - [Keys.PerformBatch] signs, decrypts or performs another operation. It can forward the operation to
 //     another node if this node's device is unable to perform it or would be slower.
 //   - [Keys.Get] and [Keys.List] look keys up. [Keys.SetDisabled] and [Keys.ScheduleDeletion] take them
 //     out of service.

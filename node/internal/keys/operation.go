@@ -19,7 +19,7 @@ import (
 
 // This file performs cryptographic operations with keys. An operation passes through these layers:
 //
-//  1. [Keys.performAndAudit], or [Keys.PerformBatch] for a batch, logs and audits the outcome.
+//  1. [Keys.PerformBatch] logs and audits the outcome.
 //  2. [Keys.performWithMatchingVersion] finds the version that produced a ciphertext or signature.
 //  3. [Keys.authoriseAndRoute] checks permissions and limits, and obtains any required approvals.
 //  4. [Keys.routeOnce] uses this node's device, or has [Keys.routeToFastest] choose among the devices
@@ -79,42 +79,6 @@ type RouteTrace struct {
 	// QueuedUnforwardable is an output. It reports that the operation had to queue for this node's
 	// device, and could not be forwarded because the key is restricted to specific clients.
 	QueuedUnforwardable bool
-}
-
-// Perform performs op for caller, in this node's device or in another member's.
-func (k *Keys) Perform(ctx context.Context, caller local.Caller, op Operation) (OperationResult, error) {
-	if err := k.CheckReady(); err != nil {
-		return OperationResult{}, err
-	}
-	name, number, err := SplitVersion(op.Key)
-	if err != nil {
-		return OperationResult{}, err
-	}
-	op.Key = name
-	return k.performAndAudit(ctx, caller, op, number)
-}
-
-// PerformWithVersion is like [Keys.Perform], but op.Key is just a name, and the version number is
-// passed separately. Here and in the functions below, [noVersion] normally selects the newest version.
-func (k *Keys) PerformWithVersion(ctx context.Context, caller local.Caller, op Operation,
-	number uint64) (OperationResult, error) {
-	if err := k.CheckReady(); err != nil {
-		return OperationResult{}, err
-	}
-	return k.performAndAudit(ctx, caller, op, number)
-}
-
-// performAndAudit performs op, and logs and audits the outcome. An audit sink is a destination for audit
-// records, and can be configured as required. The result is returned only after every required sink has
-// accepted the record. While such a sink is failing, op is not even attempted.
-func (k *Keys) performAndAudit(ctx context.Context, caller local.Caller, op Operation,
-	number uint64) (OperationResult, error) {
-	if err := k.node.AuditErr(); err != nil {
-		return OperationResult{}, err
-	}
-	result, err := k.performWithMatchingVersion(ctx, caller, op, number, nil /* trace */, nil /* cache */)
-	k.logResults(ctx, caller, &op, number, []ItemResult{{result, err}})
-	return k.AuditResult(ctx, caller, nil /* forwardedBy */, op.Key, number, op.Verb, result, err)
 }
 
 // logResults updates the record of the key's last use, and counts results in the operation log. A result

@@ -7,6 +7,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 )
 
@@ -65,7 +66,7 @@ var changes = []change{{
 	holdsIn: func(f *fixture, v *fsm.View) bool { return !found(v.Member(f.earlierRow(f.stolen).ID)) },
 }, {
 	name: "a node key is rotated",
-	make: func(f *fixture) { must(f.rotated.RotateNodeKey(f.t.Context())) },
+	make: func(f *fixture) { must(clustertest.MembersOf(f.rotated.Node).RotateNodeKey(f.t.Context())) },
 	holdsIn: func(f *fixture, v *fsm.View) bool {
 		return !found(v.MemberByFingerprint(f.earlierRow(f.rotated).Fingerprint))
 	},
@@ -105,7 +106,7 @@ var changes = []change{{
 	warning: "new@1",
 }, {
 	name:    "a key is rotated",
-	make:    func(f *fixture) { must(f.Leader().RotateKey(f.t.Context(), "to-rotate", node.RequestID{})) },
+	make:    func(f *fixture) { must(f.Leader().Client().KeyRotate(f.t.Context(), api.KeyRequest{Key: "to-rotate"})) },
 	holdsIn: func(_ *fixture, v *fsm.View) bool { return versionOf(v, "to-rotate", 2).State.Live() },
 	commands: []string{
 		"nodectl key import-backup BACKUP new to-rotate",
@@ -115,8 +116,8 @@ var changes = []change{{
 }, {
 	name: "a key is restricted to clients",
 	make: func(f *fixture) {
-		edit := node.KeyPolicyEdit{Clients: []dkek.Fingerprint{clientID("app")}}
-		f.approve(f.Leader().OpenKeyPolicy(f.t.Context(), "to-restrict", edit, node.CeremonyOptions{}))
+		edit := fsm.KeyPolicyEdit{Clients: []dkek.Fingerprint{clientID("app")}}
+		f.approve(clustertest.OpenKeyPolicy(f.t.Context(), f.Leader().Node, "to-restrict", edit, node.CeremonyOptions{}))
 	},
 	holdsIn:  func(_ *fixture, v *fsm.View) bool { return keyOf(v, "to-restrict").Policy.Clients != nil },
 	commands: []string{"nodectl key set to-restrict --client app"},
@@ -124,14 +125,16 @@ var changes = []change{{
 }, {
 	name: "a key gets an approval rule",
 	make: func(f *fixture) {
-		f.approve(f.Leader().OpenKeyRule(f.t.Context(), "to-guard", 1, []string{"operator-0"}, node.CeremonyOptions{}))
+		f.approve(clustertest.OpenKeyRule(f.t.Context(), f.Leader().Node, "to-guard", 1, []string{"operator-0"}, node.CeremonyOptions{}))
 	},
 	holdsIn:  func(_ *fixture, v *fsm.View) bool { return v.Rule("to-guard").RequiresApproval() },
 	commands: []string{"nodectl key rule set to-guard --approvals 1 --approvers operator-0"},
 	warning:  "have no approval rule",
 }, {
-	name:     "a key is disabled",
-	make:     func(f *fixture) { f.check(f.Leader().DisableKey(f.t.Context(), "to-disable")) },
+	name: "a key is disabled",
+	make: func(f *fixture) {
+		f.check(clustertest.ErrOf(f.Leader().Client().KeyDisable(f.t.Context(), api.KeyRequest{Key: "to-disable"})))
+	},
 	holdsIn:  func(_ *fixture, v *fsm.View) bool { return versionOf(v, "to-disable", 1).State == fsm.Disabled },
 	commands: []string{"nodectl key disable to-disable@1"},
 }, {
@@ -142,14 +145,18 @@ var changes = []change{{
 	warning:  "version revived",
 }, {
 	name: "a deletion is cancelled",
-	make: func(f *fixture) { f.check(f.Leader().UndeleteKey(f.t.Context(), "to-undelete")) },
+	make: func(f *fixture) {
+		f.check(clustertest.ErrOf(f.Leader().Client().KeyUndelete(f.t.Context(), api.KeyRequest{Key: "to-undelete"})))
+	},
 	holdsIn: func(_ *fixture, v *fsm.View) bool {
 		state := versionOf(v, "to-undelete", 1).State
 		return state == fsm.Enabled || state == fsm.Disabled
 	},
 }, {
 	name: "a certificate is removed",
-	make: func(f *fixture) { f.check(f.Leader().SetCertificate(f.t.Context(), "to-uncertify", nil)) },
+	make: func(f *fixture) {
+		f.check(clustertest.ErrOf(f.Leader().Client().SetCertificate(f.t.Context(), "to-uncertify", nil)))
+	},
 	holdsIn: func(_ *fixture, v *fsm.View) bool {
 		return !found(v.Certificate(keyOf(v, "to-uncertify").ID, 1))
 	},
@@ -159,8 +166,10 @@ var changes = []change{{
 	holdsIn: func(_ *fixture, v *fsm.View) bool { return found(v.Revocation(keyOf(v, "root").ID, "2")) },
 	warning: "certificate revoked",
 }, {
-	name:    "a rotation is scheduled",
-	make:    func(f *fixture) { f.check(f.Leader().ScheduleRotation(f.t.Context(), "to-rotate", 1000*time.Hour)) },
+	name: "a rotation is scheduled",
+	make: func(f *fixture) {
+		f.check(clustertest.ErrOf(f.Leader().Client().KeySchedule(f.t.Context(), api.KeyScheduleRequest{Key: "to-rotate", RotateEverySeconds: 1000 * 3600})))
+	},
 	holdsIn: func(_ *fixture, v *fsm.View) bool { return found(v.Schedule(keyOf(v, "to-rotate").ID)) },
 }, {
 	name: "the DKEK is replaced",
@@ -169,9 +178,9 @@ var changes = []change{{
 		f.writeBackup(f.Members[2], "before-rekey.backup")
 		// A rekey needs every holder and its device, so first move the shares to the healthy members.
 		healthy := node.CeremonyOptions{Holders: []dkek.NodeID{f.Members[0].ID(), f.Members[1].ID(), f.Members[2].ID()}}
-		f.approve(f.Leader().OpenReshare(f.t.Context(), healthy))
-		f.approve(f.Leader().OpenRekey(f.t.Context(), healthy))
-		f.approve(f.Leader().OpenRewrap(f.t.Context(), healthy.Holders[0], healthy.Holders[1], node.CeremonyOptions{}))
+		f.approve(clustertest.CeremoniesOf(f.Leader().Node).OpenReshare(f.t.Context(), healthy))
+		f.approve(clustertest.CeremoniesOf(f.Leader().Node).OpenRekey(f.t.Context(), healthy))
+		f.approve(clustertest.CeremoniesOf(f.Leader().Node).OpenRewrap(f.t.Context(), healthy.Holders[0], healthy.Holders[1], node.CeremonyOptions{}))
 	},
 	holdsIn: func(f *fixture, v *fsm.View) bool { return v.IsFormer(f.cards.KCV) },
 	warning: "rekey",

@@ -142,12 +142,13 @@ func (f *fixture) writeEscrow() {
 		{Name: "alice", Recipient: identity.Recipient().String(), Writer: writer.ID()},
 		{Name: "bob", Recipient: must(testage.GenerateIdentity()).Recipient().String(), Writer: writer.ID()},
 	}
-	f.escrowCeremony = must(writer.OpenEscrow(f.t.Context(), people, node.CeremonyOptions{Threshold: 2})).ID
+	f.escrowCeremony = must(clustertest.CeremoniesOf(writer.Node).OpenEscrow(f.t.Context(), people, node.CeremonyOptions{Threshold: 2})).ID
 	f.Approve(f.escrowCeremony, 1)
 	virtualtime.Sleep(time.Second)
 	for _, person := range slices.Backward(people) {
-		f.escrow.Content = must(writer.EscrowFile(f.t.Context(), f.escrowCeremony, person.Name))
-		f.check(writer.EscrowWritten(f.t.Context(), f.escrowCeremony, person.Name, sha256.Sum256(f.escrow.Content)))
+		f.escrow.Content = must(clustertest.CeremoniesOf(writer.Node).BuildEscrowFile(f.t.Context(), clustertest.Self(writer.Node), f.escrowCeremony,
+			person.Name))
+		f.check(clustertest.CeremoniesOf(writer.Node).RecordFileWritten(f.t.Context(), f.escrowCeremony, person.Name, sha256.Sum256(f.escrow.Content)))
 	}
 	f.Done(f.escrowCeremony)
 	f.escrow.Name = filepath.Join(f.t.TempDir(), "alice.escrow")
@@ -173,7 +174,7 @@ func (f *fixture) govern(edit func(*fsm.Proposal)) {
 	cluster, _ := f.Leader().View().Cluster()
 	proposal := fsm.Proposal{Operators: slices.Clone(cluster.Operators.Operators), Approvals: 1, Policy: cluster.Policy}
 	edit(&proposal)
-	f.approve(f.Leader().OpenGovern(f.t.Context(), proposal, node.CeremonyOptions{}))
+	f.approve(clustertest.CeremoniesOf(f.Leader().Node).OpenOperatorChange(f.t.Context(), proposal, node.CeremonyOptions{}))
 }
 
 // removeOperator removes the last of the operators.
@@ -198,7 +199,7 @@ func (f *fixture) createKey(name string) *node.Key { return f.Create(f.Leader(),
 
 // destroyKey deletes a key, and waits until its wrapped key is gone. Only the survivor's device may still have it.
 func (f *fixture) destroyKey(name string) {
-	f.check(f.Leader().DeleteKey(f.t.Context(), name, time.Millisecond))
+	f.check(clustertest.DeleteAfter(f.t.Context(), f.Leader().Node, name, time.Millisecond))
 	f.Eventually(name+" is destroyed", func() bool { return !versionOf(f.Leader().View(), name, 1).State.Live() })
 }
 

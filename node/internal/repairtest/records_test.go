@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 )
 
@@ -29,7 +30,7 @@ func (f *fixture) storeRecords() {
 	f.removeOperator()
 	f.retired = f.Members[5].Fingerprint()
 	f.removeMember(f.Members[5])
-	f.approve(leader.OpenReshare(ctx, node.CeremonyOptions{}))
+	f.approve(clustertest.CeremoniesOf(leader.Node).OpenReshare(ctx, node.CeremonyOptions{}))
 	f.writeEscrow()
 	f.propose(&fsm.DeviceLost{Serial: "lost-before", KCV: f.cards.KCV, Reason: "stolen"})
 	f.Token()
@@ -45,8 +46,8 @@ func (f *fixture) storeRecords() {
 	f.propose(&fsm.ClientRemove{Fingerprint: clientID("revoked")})
 
 	root := must(leader.CreateKey(ctx, node.KeySpec{Name: "root", Type: hsm.ECDSAP256, RequestID: createRequest}))
-	f.check(leader.SetCertificate(ctx, "root", clustertest.ChainFor(f.t, root.Public(), 1000*time.Hour)))
-	f.check(leader.ScheduleRotation(ctx, "root", 1000*time.Hour))
+	f.check(clustertest.ErrOf(leader.Client().SetCertificate(ctx, "root", clustertest.ChainFor(f.t, root.Public(), 1000*time.Hour))))
+	f.check(clustertest.ErrOf(leader.Client().KeySchedule(ctx, api.KeyScheduleRequest{Key: "root", RotateEverySeconds: 1000 * 3600})))
 	f.propose(&fsm.CAIssue{Name: "root", Version: 1, Facts: fsm.CertificateFacts{Serial: "1", NotAfter: 1 << 42}})
 	f.revoke("1", 0)
 	attestation := hsm.Attestation{Format: hsm.AttestationCVC, Statement: []byte("statement"), Chain: []byte("chain")}
@@ -54,15 +55,15 @@ func (f *fixture) storeRecords() {
 	f.proposeAsMember(version.Material.Maker, fsm.NewKeyAttest(version, attestation))
 	must(leader.CreateKey(ctx, node.KeySpec{Name: "busy", Type: hsm.AES256}))
 	f.proposeAsMember(leader.ID(), &fsm.KeyEncrypted{Version: clustertest.FirstVersion(leader, "busy").Ref(), Count: 1 << 20})
-	f.approve(leader.OpenKeyRule(ctx, "guarded", 1, []string{"operator-0", "operator-1"}, node.CeremonyOptions{}))
+	f.approve(clustertest.OpenKeyRule(ctx, leader.Node, "guarded", 1, []string{"operator-0", "operator-1"}, node.CeremonyOptions{}))
 
 	for _, name := range []string{"destroyed", "to-rotate", "to-restrict", "to-disable", "to-delete", "to-undelete", "to-guard"} {
 		f.createKey(name)
 	}
 	certified := f.createKey("to-uncertify")
-	f.check(leader.SetCertificate(ctx, "to-uncertify", clustertest.ChainFor(f.t, certified.Public(), 1000*time.Hour)))
-	f.check(leader.DeleteKey(ctx, "to-undelete", 100*time.Hour))
-	f.request = must(leader.OpenKeyExport(ctx, "root", node.CeremonyOptions{Purpose: "migration", Expires: time.Hour})).ID
+	f.check(clustertest.ErrOf(leader.Client().SetCertificate(ctx, "to-uncertify", clustertest.ChainFor(f.t, certified.Public(), 1000*time.Hour))))
+	f.check(clustertest.DeleteAfter(ctx, leader.Node, "to-undelete", 100*time.Hour))
+	f.request = must(clustertest.OpenKeyExport(ctx, leader.Node, "root", node.CeremonyOptions{Purpose: "migration", Expires: time.Hour})).ID
 
 	// A tombstone and an abort remain only until the devices have confirmed the erasure.
 	virtualtime.Sleep(settleDelay)

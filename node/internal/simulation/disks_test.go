@@ -20,6 +20,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/soft"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -366,7 +367,7 @@ func savedCopy(m *member, v *version) []byte {
 
 func (w *world) quarantinedSlot(m *member, v *version) (hsm.Slot, bool) {
 	device, _ := m.Node.Device(w.ctx())
-	for _, object := range device.Objects.Aside {
+	for _, object := range device.Objects.Quarantined {
 		if object.Label == v.String() {
 			return object.Slot, true
 		}
@@ -377,9 +378,9 @@ func (w *world) quarantinedSlot(m *member, v *version) (hsm.Slot, bool) {
 // tryAdoption adopts a version from a member's quarantine or imports its saved copy.
 func (w *world) tryAdoption(m *member, v *version, as ref) error {
 	if slot, ok := w.quarantinedSlot(m, v); ok {
-		operator, err := m.CallerOf(w.cluster.Operators[0].Public().Fingerprint())
+		operator, err := clustertest.CallerOf(m.Node, w.cluster.Operators[0].Public().Fingerprint())
 		if err == nil {
-			_, err = m.AdoptAside(w.ctx(), operator, slot, as.String())
+			_, err = clustertest.KeysOf(m.Node).Adopt(w.ctx(), operator, slot, as.String())
 		}
 		return err
 	}

@@ -87,7 +87,7 @@ func (w *world) notLost() (serials []string) {
 		w.upgrade(m)
 	}
 	allEnds.eventually(func() string {
-		if _, err := w.running()[0].Upgrade(w.ctx()); err != nil {
+		if _, err := w.running()[0].Client().ClusterUpgrade(w.ctx(), api.UpgradeRequest{}); err != nil {
 			return err.Error()
 		}
 		return ""

@@ -7,6 +7,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 )
 
 // heldVersions returns the versions of a settled cluster that some device holds.
@@ -36,11 +37,11 @@ func (w *world) recordQuarantine(held []*version) {
 func (w *world) deleteAside() {
 	w.settle()
 	for _, m := range w.members {
-		operator, err := m.CallerOf(w.cluster.Operators[0].Public().Fingerprint())
+		operator, err := clustertest.CallerOf(m.Node, w.cluster.Operators[0].Public().Fingerprint())
 		must(err)
 		device, _ := m.Node.Device(w.ctx())
-		for _, object := range device.Objects.Aside {
-			err := m.DeleteAside(w.ctx(), operator, object.Slot)
+		for _, object := range device.Objects.Quarantined {
+			err := clustertest.KeysOf(m.Node).DeleteQuarantined(w.ctx(), operator, object.Slot)
 			rights.require(err == nil, "%v cannot delete %s: %v", m, object.Label, err)
 		}
 	}
@@ -57,13 +58,13 @@ func (w *world) adopt() {
 		missing := fmt.Sprintf("no device keeps %v aside", v)
 		for _, m := range shuffled(w, w.members) {
 			device, _ := m.Node.Device(w.ctx())
-			for _, object := range device.Objects.Aside {
+			for _, object := range device.Objects.Quarantined {
 				if object.Label != v.String() {
 					continue
 				}
-				operator, err := m.CallerOf(w.cluster.Operators[0].Public().Fingerprint())
+				operator, err := clustertest.CallerOf(m.Node, w.cluster.Operators[0].Public().Fingerprint())
 				must(err)
-				if _, err = m.AdoptAside(w.ctx(), operator, object.Slot, v.name); err == nil {
+				if _, err = clustertest.KeysOf(m.Node).Adopt(w.ctx(), operator, object.Slot, v.name); err == nil {
 					return ""
 				}
 				missing = fmt.Sprintf("%v: %v", m, err)

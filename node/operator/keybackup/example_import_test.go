@@ -11,6 +11,8 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/internal/ceremony"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator/keybackup"
 	"github.com/keycustodian/keycustodian/node/operator/keybackup/keybackuptest"
@@ -66,13 +68,13 @@ func startClusterFromShare(ctx context.Context, share []byte) *nodetest.Cluster 
 	entered := hsm.NewSecret(bytes.Clone(share))
 	defer entered.Wipe()
 	kcv := dkek.KCVOf(entered) // a single share is the DKEK
-	ceremony, err := n.OpenImport(ctx, []node.ImportPart{{Node: n.ID(), Files: 1}}, kcv, node.CeremonyOptions{})
+	ceremony, err := clustertest.CeremoniesOf(n.Node).OpenDKEKImport(ctx, []ceremony.ImportPart{{Node: n.ID(), Files: 1}}, kcv, node.CeremonyOptions{})
 	if err != nil {
 		log.Fatal(err)
 	}
 	cluster.Approve(ceremony.ID, 1)
 	cluster.Eventually("the node accepts the share", func() bool {
-		_, err := n.EnterShares(ctx, []*dkek.Secret{entered})
+		_, err := clustertest.CeremoniesOf(n.Node).EnterShares(ctx, []*dkek.Secret{entered})
 		return err == nil
 	})
 	cluster.Done(ceremony.ID)

@@ -7,6 +7,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/operator/keybackup"
 )
@@ -21,7 +22,7 @@ func TestAnIDOrLabelInUseStaysWithItsOwner(t *testing.T) {
 		}
 		for _, k := range keys {
 			labels := map[string]string{"pkcs11.id": k.id, "pkcs11.label": k.label}
-			clustertest.Must(t, r.source.Leader().LabelKey(t.Context(), k.name, labels))
+			clustertest.Must(t, clustertest.ErrOf(r.source.Leader().Client().KeyLabels(t.Context(), api.KeyLabelsRequest{Key: k.name, Labels: labels})))
 		}
 		r.backup = clustertest.Backup(t, r.source)
 		owner := node.KeySpec{Name: "owner", Type: hsm.AES256, Labels: map[string]string{"pkcs11.id": "01"}}

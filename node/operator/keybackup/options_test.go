@@ -54,7 +54,7 @@ func withRebuildInto(t *testing.T, target nodetest.Options, test func(*testing.T
 		for _, name := range []string{"a", "b", "c", "d"} {
 			_, err := first.Leader().CreateKey(t.Context(), node.KeySpec{Name: name, Type: hsm.AES256, RotateEvery: time.Hour})
 			clustertest.Must(t, err)
-			_, err = first.Leader().RotateKey(t.Context(), name, node.RequestID{})
+			_, err = first.Leader().Client().KeyRotate(t.Context(), api.KeyRequest{Key: name})
 			clustertest.Must(t, err)
 		}
 		call := keybackuptest.Through(clustertest.Dial(next, next.Operators[0], next.Leader()))
@@ -98,7 +98,7 @@ func TestALaterImportAddsRefusedVersions(t *testing.T) {
 func TestAnImportDoesNotReviveADisabledKey(t *testing.T) {
 	withRebuild(t, node.Policy{}, func(t *testing.T, r rebuild) {
 		r.importWithout(2, keybackup.Options{})
-		clustertest.Must(t, r.Leader().DisableKey(t.Context(), "a"))
+		clustertest.Must(t, clustertest.ErrOf(r.Leader().Client().KeyDisable(t.Context(), api.KeyRequest{Key: "a"})))
 
 		_, err := r.run(r.call, keybackup.Options{})
 		clustertest.Must(t, err)

@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -31,7 +32,7 @@ func TestAnImportedKeyIsNoMoreUsableThanItWasLast(t *testing.T) {
 			f.Done(ceremony.ID)
 		}
 		setRule := func(approvals int) {
-			approve(f.Leader().OpenKeyRule(ctx, "ruled", approvals, nil, node.CeremonyOptions{}))
+			approve(clustertest.OpenKeyRule(ctx, f.Leader().Node, "ruled", approvals, nil, node.CeremonyOptions{}))
 		}
 		empty := clustertest.Backup(t, f.Cluster)
 		for _, name := range []string{"open", "disabled", "restricted", "ruled"} {
@@ -39,8 +40,8 @@ func TestAnImportedKeyIsNoMoreUsableThanItWasLast(t *testing.T) {
 		}
 		older := clustertest.Backup(t, f.Cluster)
 		alice := []dkek.Fingerprint{f.Operators[0].Public().Fingerprint()}
-		approve(f.Leader().OpenKeyPolicy(ctx, "restricted", node.KeyPolicyEdit{Clients: alice}, node.CeremonyOptions{}))
-		clustertest.Must(t, f.Leader().DisableKey(ctx, "disabled"))
+		approve(clustertest.OpenKeyPolicy(ctx, f.Leader().Node, "restricted", fsm.KeyPolicyEdit{Clients: alice}, node.CeremonyOptions{}))
+		clustertest.Must(t, clustertest.ErrOf(f.Leader().Client().KeyDisable(ctx, api.KeyRequest{Key: "disabled"})))
 		f.Create(f.Leader(), "later", hsm.ECDSAP256)
 		setRule(2)
 		later := clustertest.ReadBackup(t, clustertest.Backup(t, f.Cluster)).Machine.State()

@@ -8,7 +8,6 @@ import (
 	"testing/synctest"
 
 	"github.com/keycustodian/keycustodian/dkek"
-	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator/describe"
@@ -78,8 +77,8 @@ func TestAnImportIsRecognisedAtAThresholdOfOne(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			c := nodetest.StartWith(t, 1, nodetest.Options{Blank: imports})
 			if m := c.Leader(); imports {
-				parts := []node.ImportPart{{Node: m.ID(), Files: 1}}
-				if _, err := m.OpenImport(t.Context(), parts, dkek.KCV{1}, node.CeremonyOptions{}); err != nil {
+				request := api.ImportDKEKRequest{At: []api.ImportPart{{Node: m.Name, Files: 1}}, KCV: dkek.KCV{1}.String()}
+				if _, err := m.Client().DKEKImport(t.Context(), request); err != nil {
 					t.Fatal(err)
 				}
 			}

@@ -164,7 +164,7 @@ func TestFetchSurvivesOutagesAndChanges(t *testing.T) {
 		s.checkChangeArrives("after a lost quorum")
 		s.addOperator()
 		for _, m := range s.Members {
-			_, err := m.RotateNodeKey(t.Context())
+			_, err := m.Client().ClusterRotate(t.Context(), api.RotateNodeKeyRequest{})
 			s.must(err)
 		}
 		s.checkChangeArrives("with new operators and node keys")

@@ -56,7 +56,7 @@ func TestOperatorsRevokeWhileARequiredSinkFails(t *testing.T) {
 		clustertest.Must(t, err)
 
 		clustertest.Must(t, os.Rename(filepath.Dir(path), filepath.Dir(path)+".away"))
-		if _, err := m.Random(ctx, 1); !errors.Is(err, node.ErrAuditSink) {
+		if _, err := m.Client().Random(ctx, 1); !errors.Is(err, node.ErrAuditSink) {
 			t.Fatal(err)
 		}
 		if as(app, api.KeyDisable, api.KeyRequest{Key: "k"}, nil) == nil {

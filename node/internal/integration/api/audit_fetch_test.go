@@ -62,13 +62,15 @@ func TestTheRecordNamesWhoFetchedAnEscrowFile(t *testing.T) {
 			clustertest.Must(t, err)
 			people = append(people, fsm.EscrowPerson{Name: name, Recipient: identity.Recipient().String()})
 		}
-		opened, err := m.OpenEscrow(ctx, people, node.CeremonyOptions{Threshold: 2, AllowCollection: true})
+		opened, err := clustertest.CeremoniesOf(m.Node).OpenEscrow(ctx, people, node.CeremonyOptions{Threshold: 2, AllowCollection: true})
 		clustertest.Must(t, err)
 		f.Approve(opened.ID, 2)
 
 		request := api.EscrowFileRequest{Ceremony: opened.ID.String(), Person: "x"}
 		routes := map[string]func() ([]byte, error){
-			"this program " + m.Name: func() ([]byte, error) { return m.EscrowFile(ctx, opened.ID, "x") },
+			"this program " + m.Name: func() ([]byte, error) {
+				return clustertest.CeremoniesOf(m.Node).BuildEscrowFile(ctx, clustertest.Self(m.Node), opened.ID, "x")
+			},
 			"local administrator local administrator": func() ([]byte, error) {
 				response, err := f.Socket(m).EscrowFetch(ctx, request)
 				return response.File, err
@@ -95,7 +97,7 @@ func TestTheRecordNamesWhoFetchedAShareFile(t *testing.T) {
 		f.Approve(id, 2)
 		checkFetchesAreRecorded(f.Cluster, sink, "share.fetch", m.Name, id, map[string]func() ([]byte, error){
 			"this program " + m.Name: func() ([]byte, error) {
-				_, file, err := m.ExportShare(ctx, secret.Random(keyblob.ShareKeySize))
+				_, file, err := clustertest.CeremoniesOf(m.Node).ExportShare(ctx, clustertest.Self(m.Node), secret.Random(keyblob.ShareKeySize))
 				return file, err
 			},
 			"local administrator local administrator": func() ([]byte, error) {

@@ -27,7 +27,7 @@ func proposeAudit(f *clustertest.Fixture, on bool) error {
 		Operators: cluster.Operators.Operators, Approvals: 1, Policy: cluster.Policy, EndsRequireAudit: !on,
 	}
 	proposal.Policy.RequireAudit = on
-	opened, err := m.OpenGovern(f.T.Context(), proposal, node.CeremonyOptions{})
+	opened, err := clustertest.CeremoniesOf(m.Node).OpenOperatorChange(f.T.Context(), proposal, node.CeremonyOptions{})
 	if err != nil {
 		return err
 	}
@@ -67,8 +67,8 @@ func TestANodeWithoutARequiredSinkRefusesUnderThePolicy(t *testing.T) {
 			restartWith(m, sinks...)
 			key, err := m.Key(ctx, "k")
 			clustertest.Must(t, err)
-			_, signErr := key.SignContext(ctx, clustertest.Digest[:], crypto.SHA256)
-			_, randomErr := m.Random(ctx, 1)
+			_, signErr := key.WithContext(ctx).Sign(nil, clustertest.Digest[:], crypto.SHA256)
+			_, randomErr := m.Client().Random(ctx, 1)
 			_, createErr := m.CreateKey(ctx, node.KeySpec{Name: "new", Type: hsm.ECDSAP256})
 			for i, err := range []error{signErr, randomErr, createErr, m.Ready()} {
 				if !errors.Is(err, node.ErrAuditSink) || !strings.Contains(err.Error(), "policy requires auditing") {
@@ -131,12 +131,12 @@ func TestRequiredAuditingCanAlwaysBeTurnedOff(t *testing.T) {
 					restartWith(m)
 				}
 				f.Eventually("the node refuses", func() bool {
-					_, err := m.Random(t.Context(), 1)
+					_, err := m.Client().Random(t.Context(), 1)
 					return errors.Is(err, node.ErrAuditSink)
 				})
 				clustertest.Must(t, c.turnOff(f))
 				restartWith(m)
-				_, err := m.Random(t.Context(), 1)
+				_, err := m.Client().Random(t.Context(), 1)
 				clustertest.Must(t, err)
 			})
 		})
@@ -206,13 +206,13 @@ func TestANewNodeWithoutARequiredSinkUsesNoKey(t *testing.T) {
 		}
 		clustertest.Must(t, m.Join(t.Context(), token))
 		virtualtime.Sleep(10 * time.Second)
-		if _, err := m.Random(t.Context(), 1); !errors.Is(err, node.ErrAuditSink) {
+		if _, err := m.Client().Random(t.Context(), 1); !errors.Is(err, node.ErrAuditSink) {
 			t.Errorf("after the join: %v", err)
 		}
 		path := t.TempDir() + "/audit.jsonl"
 		t.Cleanup(m.Crash) // before the directory is removed
 		restartWith(m, node.AuditSink{URL: "file:" + path, Required: true})
-		_, err = m.Random(t.Context(), 1)
+		_, err = m.Client().Random(t.Context(), 1)
 		clustertest.Must(t, err)
 	})
 }
@@ -229,7 +229,7 @@ func TestRequiredAuditingSurvivesARecoveryAndARestore(t *testing.T) {
 		clustertest.Must(t, proposeAudit(f, true))
 		wantRefusal := func(after string) {
 			virtualtime.Sleep(time.Minute)
-			if _, err := m.Random(t.Context(), 1); !errors.Is(err, node.ErrAuditSink) {
+			if _, err := m.Client().Random(t.Context(), 1); !errors.Is(err, node.ErrAuditSink) {
 				t.Errorf("after the %s: %v", after, err)
 			}
 		}

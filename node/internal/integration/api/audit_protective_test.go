@@ -19,7 +19,7 @@ import (
 func withFailingSink(t *testing.T, c *nodetest.Cluster, m *nodetest.Member) func(bool, string, any, any) {
 	withSink(&clustertest.Fixture{Cluster: c, T: t}, m).fail()
 	c.Eventually("the sink fails", func() bool {
-		_, err := m.Random(t.Context(), 1)
+		_, err := m.Client().Random(t.Context(), 1)
 		return errors.Is(err, node.ErrAuditSink)
 	})
 	return func(succeeds bool, route string, request, response any) {
@@ -87,7 +87,7 @@ func TestAStolenMemberIsRemovedWhileASinkFails(t *testing.T) {
 				})
 				cluster, _ := c.Leader().View().Cluster()
 				proposal := fsm.Proposal{Operators: cluster.Operators.Operators, Approvals: 2, Policy: fsm.Policy{DualControl: true}}
-				opened, err := c.Leader().OpenGovern(t.Context(), proposal, node.CeremonyOptions{})
+				opened, err := clustertest.CeremoniesOf(c.Leader().Node).OpenOperatorChange(t.Context(), proposal, node.CeremonyOptions{})
 				clustertest.Must(t, err)
 				c.Approve(opened.ID, 2)
 				m, stolen := c.Members[0], c.Members[2].ID().String()

@@ -23,6 +23,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/auditlog"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -102,7 +103,7 @@ func TestNoOperationWithoutItsRecord(t *testing.T) {
 		if _, err := sign(); err != nil || !sink.has("key.create k") || !sink.has("key.sign k@1 "+m.Name+" ok") {
 			t.Fatalf("a record is missing: %v", err)
 		}
-		m.UseKey(ctx, m.Self(), node.KeyUse{Key: "planted input", Verb: fsm.Sign})
+		clustertest.Use(ctx, m.Node, keys.Operation{Key: "planted input", Verb: fsm.Sign})
 		if !sink.has("key.sign (not a name) " + m.Name + " bad_request") {
 			t.Error("a refusal has no record")
 		}
@@ -114,7 +115,7 @@ func TestNoOperationWithoutItsRecord(t *testing.T) {
 		}
 		mend()
 		mend = sink.fail()
-		if random, err := m.Random(ctx, 8); random != nil || !errors.Is(err, node.ErrAuditSink) {
+		if random, err := m.Client().Random(ctx, 8); random != nil || !errors.Is(err, node.ErrAuditSink) {
 			t.Errorf("random bytes without a record: %v", err)
 		}
 		mend()
@@ -143,7 +144,7 @@ func TestNoOperationWithoutItsRecord(t *testing.T) {
 			t.Errorf("a change is not refused: %v", err)
 		}
 		if _, err := key.Sign(nil, make([]byte, 48), crypto.SHA384); !errors.Is(m.Ready(), node.ErrAuditSink) ||
-			m.Explain(err).(*api.Error).Code != api.CodeUnavailable {
+			clustertest.APIOf(m.Node).ToAPIError(err).Code != api.CodeUnavailable {
 			t.Errorf("%v, %v", m.Ready(), err)
 		}
 		f.Create(other, "meanwhile", hsm.AES256) // needs m's vote, and its report of a copy
@@ -176,7 +177,7 @@ func TestAForwardedUseNeedsBothRecords(t *testing.T) {
 		virtualtime.Sleep(time.Second)
 		asked.Device.Plan(hsmtest.Plan{Times: -1, Err: &hsm.Error{Op: "any", Device: "test", Err: hsm.ErrGone}})
 		use := func() error {
-			_, err := asked.UseKey(t.Context(), bob, node.KeyUse{Key: "k", Verb: fsm.MAC, Input: clustertest.Digest[:]})
+			_, err := clustertest.UseAs(t.Context(), asked.Node, bob, keys.Operation{Key: "k", Verb: fsm.MAC, Input: clustertest.Digest[:]})
 			return err
 		}
 		if err := use(); err != nil || !front.has("key.mac k@1 bob ok device="+worker.Name) || !back.has("key.mac k@1 bob ok via="+asked.Name) {

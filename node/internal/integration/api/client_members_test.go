@@ -45,7 +45,7 @@ func TestAClientFollowsInMemoryAndWritesNoFile(t *testing.T) {
 			}
 		}
 		for _, m := range cluster.Members { // members confirm with keys that their known keys have signed
-			if _, err := m.RotateNodeKey(t.Context()); err != nil {
+			if _, err := clustertest.MembersOf(m.Node).RotateNodeKey(t.Context()); err != nil {
 				t.Fatal(err)
 			}
 			virtualtime.Sleep(time.Minute)

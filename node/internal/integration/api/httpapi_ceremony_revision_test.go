@@ -26,7 +26,7 @@ func TestTheRevisionGrowsWhenADenialReplacesAnApproval(t *testing.T) {
 		for _, operator := range c.Operators[:3] {
 			proposal.Operators = append(proposal.Operators, operator.Public())
 		}
-		opened, err := c.Leader().OpenGovern(t.Context(), proposal, node.CeremonyOptions{})
+		opened, err := clustertest.CeremoniesOf(c.Leader().Node).OpenOperatorChange(t.Context(), proposal, node.CeremonyOptions{})
 		clustertest.Must(t, err)
 		c.Approve(opened.ID, 1)
 		before := fetchCeremony(c, opened.ID)

@@ -33,7 +33,7 @@ func TestRequestsWithItems(t *testing.T) {
 			t.Errorf("without a key: %+v, %v", got, err)
 		}
 		clustertest.MakeKey(t, c.Leader(), "ruled")
-		rule, err := c.Leader().OpenKeyRule(t.Context(), "ruled", 1, nil, node.CeremonyOptions{})
+		rule, err := clustertest.OpenKeyRule(t.Context(), c.Leader().Node, "ruled", 1, nil, node.CeremonyOptions{})
 		clustertest.Must(t, err)
 		c.Approve(rule.ID, 1)
 		for name, q := range map[string]api.SignRequest{

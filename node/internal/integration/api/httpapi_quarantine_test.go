@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -108,14 +109,14 @@ func TestAsideInADeviceThatCannotBeUsed(t *testing.T) {
 		}
 		m.Start()
 		replace := func() *fsm.Ceremony {
-			opened, err := m.OpenProvision(t.Context(), node.CeremonyOptions{})
+			opened, err := clustertest.CeremoniesOf(m.Node).OpenProvision(t.Context(), node.CeremonyOptions{})
 			if err != nil {
 				t.Fatal(err)
 			}
 			c.Approve(opened.ID, 1)
 			return clustertest.AwaitEnd(c, opened.ID)
 		}
-		if _, err := m.OpenProvision(t.Context(), node.CeremonyOptions{}); err == nil ||
+		if _, err := clustertest.CeremoniesOf(m.Node).OpenProvision(t.Context(), node.CeremonyOptions{}); err == nil ||
 			!strings.Contains(err.Error(), "nodectl device quarantine --node "+m.Name) {
 			t.Errorf("it is to be filled: %v", err)
 		}
@@ -180,7 +181,7 @@ func TestWithoutAStateNoKeyIsKeptAside(t *testing.T) {
 }
 
 func signs(ctx context.Context, m *nodetest.Member, name string, public ed25519.PublicKey) bool {
-	used, err := m.UseKey(ctx, m.Self(), node.KeyUse{Key: name, Verb: fsm.Sign, Input: []byte("x")})
+	used, err := clustertest.Use(ctx, m.Node, keys.Operation{Key: name, Verb: fsm.Sign, Input: []byte("x")})
 	return err == nil && ed25519.Verify(public, []byte("x"), used.Output)
 }
 

@@ -14,16 +14,18 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
+	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
-func signAs(t *testing.T, m *nodetest.Member, caller node.Caller) error {
-	use := node.KeyUse{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256}
-	_, err := m.UseKey(t.Context(), caller, use)
+func signAs(t *testing.T, m *nodetest.Member, caller local.Caller) error {
+	use := keys.Operation{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256}
+	_, err := clustertest.UseAs(t.Context(), m.Node, caller, use)
 	return err
 }
 
-func removeClient(f *clustertest.Fixture, client node.Caller) {
+func removeClient(f *clustertest.Fixture, client local.Caller) {
 	removal := &fsm.ClientRemove{Fingerprint: client.Fingerprint}
 	clustertest.Must(f.T, f.Leader().ProposeAs(f.T.Context(), f.Operators[0].Public().Fingerprint(), removal))
 }
@@ -79,7 +81,9 @@ func TestASingleNodeServesItsKeysOnAFullDisk(t *testing.T) {
 		app := clustertest.AddUser(f, "app", []string{"k"}, fsm.Sign)
 		removed := clustertest.AddUser(f, "removed", []string{"k"}, fsm.Sign)
 		removeClient(f, removed)
-		change := func() error { return m.LabelKey(t.Context(), "k", map[string]string{"colour": "green"}) }
+		change := func() error {
+			return clustertest.ErrOf(m.Client().KeyLabels(t.Context(), api.KeyLabelsRequest{Key: "k", Labels: map[string]string{"colour": "green"}}))
+		}
 		check := func(when string) {
 			t.Helper()
 			if err := signAs(t, m, app); err != nil {
@@ -89,7 +93,7 @@ func TestASingleNodeServesItsKeysOnAFullDisk(t *testing.T) {
 				t.Errorf("%s, the removed client's signature: %v", when, err)
 			}
 			var refusal *api.Error
-			if !errors.As(m.Explain(change()), &refusal) || !strings.Contains(refusal.Hint, "free disk space") {
+			if !errors.As(clustertest.APIOf(m.Node).ToAPIError(change()), &refusal) || !strings.Contains(refusal.Hint, "free disk space") {
 				t.Errorf("%s, a change: %+v", when, refusal)
 			}
 			status := clustertest.StatusOnSocket(t.Context(), m.Node)

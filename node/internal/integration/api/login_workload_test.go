@@ -1,14 +1,10 @@
 package api_test
 
 import (
-	"crypto"
-	"crypto/sha256"
 	"encoding/base64"
 	"encoding/hex"
-	"errors"
 	"fmt"
 	"regexp"
-	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -32,7 +28,7 @@ func (f *loginFixture) addSharedLogin() {
 	ci.Login.Claims = map[string]string{"repository_owner": "acme"}
 	ci.Fingerprint, ci.Verbs = ci.Login.Fingerprint(), fsm.AllVerbs
 	f.commit(ci)
-	rule, err := f.Leader().OpenKeyRule(f.T.Context(), "transit/k", 1, nil, node.CeremonyOptions{})
+	rule, err := clustertest.OpenKeyRule(f.T.Context(), f.Leader().Node, "transit/k", 1, nil, node.CeremonyOptions{})
 	clustertest.Must(f.T, err)
 	f.Approve(rule.ID, 1)
 	f.Create(f.Leader(), "transit/k", hsm.ECDSAP256)
@@ -120,32 +116,6 @@ func TestOnlyTheRequestingWorkloadCanDelete(t *testing.T) {
 		if actors["key rotate"] != "repo:acme/toy" || actors["key delete"] != "repo:acme/app" {
 			t.Errorf("subjects in the records: %v", actors)
 		}
-	})
-}
-
-func TestAProgramThatCallsAsALoginIsAWorkloadOfItsOwn(t *testing.T) {
-	inCluster(t, 3, func(t *testing.T, f *loginFixture) {
-		f.addSharedLogin()
-		m, session := f.Leader(), f.sessionOf("repo:acme/app")
-		caller, err := m.CallerOf(slices.Collect(m.View().Clients())[0].Fingerprint)
-		clustertest.Must(t, err)
-		digest := sha256.Sum256([]byte("text"))
-		use := node.KeyUse{Key: "transit/k", Verb: fsm.Sign, Input: digest[:], Hash: crypto.SHA256}
-
-		f.Approve(f.signText(m, session, "text").ceremony(), 1)
-		f.signText(m, session, "text").want(200, "vault:v1:")
-		_, err = m.UseKey(t.Context(), caller, use)
-		refusal, ok := errors.AsType[*api.Error](err)
-		if !ok || refusal.Pending == nil {
-			t.Fatalf("got %v, want a request for approval", err)
-		}
-		var id fsm.CeremonyID
-		_, err = hex.Decode(id[:], []byte(refusal.Pending.Ceremony))
-		clustertest.Must(t, err)
-		f.Approve(id, 1)
-		_, err = f.Follower().UseKey(t.Context(), caller, use)
-		clustertest.Must(t, err)
-		f.signText(m, f.sessionOf(""), "text").ceremony()
 	})
 }
 

@@ -89,7 +89,7 @@ func TestABatchIsOneRequestWithARecordForEachItem(t *testing.T) {
 
 func TestLimitsAndApprovalsCountEachItem(t *testing.T) {
 	run(t, 3, nodetest.Options{}, func(t *testing.T, f *transitFixture) {
-		rule, err := f.Leader().OpenKeyRule(t.Context(), "a/ec", 1, nil, node.CeremonyOptions{})
+		rule, err := clustertest.OpenKeyRule(t.Context(), f.Leader().Node, "a/ec", 1, nil, node.CeremonyOptions{})
 		clustertest.Must(t, err)
 		f.Approve(rule.ID, 1)
 		rewrapper := f.token("rewrapper", "a/", fsm.Encrypt|fsm.Decrypt, 0)

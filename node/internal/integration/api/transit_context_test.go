@@ -48,8 +48,8 @@ func TestContextsAreBoundAfterTheUpgrade(t *testing.T) {
 		f.at.Config.Memory.ReadUpTo(fsm.CommandVersion)
 		f.at.Start()
 		f.Eventually("the cluster is upgraded", func() bool {
-			version, _ := f.at.Upgrade(t.Context())
-			return version == fsm.CommandVersion
+			upgrade, _ := f.at.Client().ClusterUpgrade(t.Context(), api.UpgradeRequest{})
+			return upgrade.CommandVersion == fsm.CommandVersion
 		})
 		virtualtime.Sleep(2 * time.Second)
 		for _, f.http = range servers() {
@@ -81,7 +81,7 @@ func TestAContextCostsNoSecondOperation(t *testing.T) {
 			f.want(200, limited, "PUT a/decrypt/aes", body)
 		}
 
-		rule, err := f.at.OpenKeyRule(t.Context(), "a/aes", 1, nil, node.CeremonyOptions{})
+		rule, err := clustertest.OpenKeyRule(t.Context(), f.at.Node, "a/aes", 1, nil, node.CeremonyOptions{})
 		clustertest.Must(t, err)
 		f.Approve(rule.ID, 1)
 		virtualtime.Sleep(5 * time.Second)

@@ -104,7 +104,7 @@ func TestOnlyRefusalsWaitForTheLeader(t *testing.T) {
 
 func TestARuleAndALimitApplyToAToken(t *testing.T) {
 	run(t, 3, nodetest.Options{}, func(t *testing.T, f *transitFixture) {
-		rule, err := f.Leader().OpenKeyRule(t.Context(), "a/ec", 1, nil, node.CeremonyOptions{})
+		rule, err := clustertest.OpenKeyRule(t.Context(), f.Leader().Node, "a/ec", 1, nil, node.CeremonyOptions{})
 		clustertest.Must(t, err)
 		f.Approve(rule.ID, 1)
 		limit := fsm.UseLimit{Keys: "a/aes", Count: 1, Seconds: 3600}

@@ -46,7 +46,7 @@ func runRebuild(t *testing.T, test func(t *testing.T, f *transitFixture)) {
 		c.Done(id)
 		clustertest.AwaitDevices(c)
 		file, _ := f.KeyOfExistingCard(hsm.ECDSAP256)
-		_, err = f.at.ImportKey(t.Context(), clustertest.ImportSpec("a/ec", file))
+		_, err = f.at.Client().ImportKey(t.Context(), clustertest.ImportSpec("a/ec", file))
 		clustertest.Must(t, err)
 		f.owner = newToken()
 		f.addToken("owner", dkek.ClusterID{2}, f.owner)
@@ -95,7 +95,7 @@ func TestNoKeyIsUsedUntilTheRebuildEnds(t *testing.T) {
 		}
 
 		end := fsm.Proposal{Operators: []fsm.Operator{f.Operators[0].Public()}, Approvals: 1, EndsRebuild: true}
-		opened, err := f.at.OpenGovern(ctx, end, node.CeremonyOptions{})
+		opened, err := clustertest.CeremoniesOf(f.at.Node).OpenOperatorChange(ctx, end, node.CeremonyOptions{})
 		clustertest.Must(t, err)
 		f.Approve(opened.ID, 1)
 		f.want(200, f.owner, "PUT a/sign/ec", input)

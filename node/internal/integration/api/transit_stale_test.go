@@ -58,7 +58,7 @@ func checkStaleState(t *testing.T, f *transitFixture) {
 	old := withField("ciphertext", f.want(200, token, "PUT a/encrypt/aes", plaintext))
 	batch := `{"batch_input":[` + strings.Repeat(old+",", 39) + old + "]}"
 	for version := 2; version <= 4; version++ {
-		_, err := f.Leader().RotateKey(t.Context(), "a/aes", fsm.RequestID{byte(version)})
+		_, err := f.Leader().Client().KeyRotate(client.WithRequestID(t.Context(), fsm.RequestID{byte(version)}), api.KeyRequest{Key: "a/aes"})
 		clustertest.Must(t, err)
 		got := f.want(200, token, "PUT a/rewrap/aes", batch)
 		if strings.Count(got, fmt.Sprintf("vault:v%d:", version)) != 40 || strings.Contains(got, warning) {

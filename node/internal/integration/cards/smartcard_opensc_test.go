@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/internal/ceremony"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -46,16 +47,19 @@ func TestOpenSCAndAClusterHaveOneDKEK(t *testing.T) {
 	f.Run("sc-hsm-tool", "--wrap-key", f.Path("wrapped.bin"), "--key-reference", "1", "--pin", testopensc.PIN)
 
 	c := nodetest.StartWith(t, 3, nodetest.Options{Blank: true})
-	parts := []node.ImportPart{{Node: c.Members[0].ID(), Files: 1}, {Node: c.Members[1].ID(), Files: 1}}
-	ceremony, err := c.Leader().OpenImport(t.Context(), parts, kcv, node.CeremonyOptions{})
+	parts := []ceremony.ImportPart{{Node: c.Members[0].ID(), Files: 1}, {Node: c.Members[1].ID(), Files: 1}}
+	ceremony, err := clustertest.CeremoniesOf(c.Leader().Node).OpenDKEKImport(t.Context(), parts, kcv, node.CeremonyOptions{})
 	clustertest.Must(t, err)
 	c.Approve(ceremony.ID, 1)
 	for i, m := range c.Members[:2] {
-		soon(c, func() error { _, err := m.EnterShares(t.Context(), typed[i:i+1]); return err })
+		soon(c, func() error {
+			_, err := clustertest.CeremoniesOf(m.Node).EnterShares(t.Context(), typed[i:i+1])
+			return err
+		})
 	}
 	c.Done(ceremony.ID)
 
-	ceremony, err = c.Leader().OpenExport(t.Context(), node.CeremonyOptions{})
+	ceremony, err = clustertest.CeremoniesOf(c.Leader().Node).OpenDKEKExport(t.Context(), node.CeremonyOptions{})
 	clustertest.Must(t, err)
 	c.Approve(ceremony.ID, 1)
 	initialise()
@@ -69,7 +73,7 @@ func TestOpenSCAndAClusterHaveOneDKEK(t *testing.T) {
 		}
 		var file []byte
 		soon(c, func() (err error) {
-			_, file, err = m.ExportShare(t.Context(), key)
+			_, file, err = clustertest.CeremoniesOf(m.Node).ExportShare(t.Context(), clustertest.Self(m.Node), key)
 			return err
 		})
 		if i > 0 {

@@ -34,13 +34,13 @@ func TestOpenSCAfterARekey(t *testing.T) {
 		c.Done(opened.ID)
 	}
 	fillCard := func() {
-		opened, err := m.OpenExport(ctx, node.CeremonyOptions{})
+		opened, err := clustertest.CeremoniesOf(m.Node).OpenDKEKExport(ctx, node.CeremonyOptions{})
 		clustertest.Must(t, err)
 		c.Approve(opened.ID, 1)
 		key := secret.Random(keyblob.ShareKeySize)
-		_, file, err := m.ExportShare(ctx, key)
+		_, file, err := clustertest.CeremoniesOf(m.Node).ExportShare(ctx, clustertest.Self(m.Node), key)
 		clustertest.Must(t, err)
-		clustertest.Must(t, m.ShareWritten(ctx, opened.ID, sha256.Sum256(file)))
+		clustertest.Must(t, clustertest.CeremoniesOf(m.Node).RecordFileWritten(ctx, opened.ID, "", sha256.Sum256(file)))
 		share, err := keyblob.OpenShareWith(key, file)
 		clustertest.Must(t, err)
 		f.Run("sc-hsm-tool", "--initialize", "--so-pin", testopensc.SOPIN, "--pin", testopensc.PIN, "--dkek-shares", "1")
@@ -59,7 +59,7 @@ func TestOpenSCAfterARekey(t *testing.T) {
 		signer, err := m.Key(ctx, name)
 		clustertest.Must(t, err)
 		file, err := keyfile.Write(keyfile.Key{Blob: v.Material.Blob, Type: key.Type, Public: signer.Public(), Label: name},
-			func(digest []byte) ([]byte, error) { return signer.SignContext(ctx, digest, crypto.SHA256) })
+			func(digest []byte) ([]byte, error) { return signer.WithContext(ctx).Sign(nil, digest, crypto.SHA256) })
 		clustertest.Must(t, errors.Join(err, os.WriteFile(f.Path("wrapped"), file, 0o600)))
 		reference++
 		out, _ := f.Try("sc-hsm-tool", "--unwrap-key", f.Path("wrapped"), "--key-reference", strconv.Itoa(reference), "--pin", testopensc.PIN)
@@ -70,9 +70,9 @@ func TestOpenSCAfterARekey(t *testing.T) {
 	if !unwraps("old") {
 		t.Fatal("the card does not unwrap a key of its time")
 	}
-	run(m.OpenRekey(ctx, node.CeremonyOptions{}))
-	run(m.OpenRewrap(ctx, m.ID(), m.ID(), node.CeremonyOptions{}))
-	run(m.OpenProvision(ctx, node.CeremonyOptions{}))
+	run(clustertest.CeremoniesOf(m.Node).OpenRekey(ctx, node.CeremonyOptions{}))
+	run(clustertest.CeremoniesOf(m.Node).OpenRewrap(ctx, m.ID(), m.ID(), node.CeremonyOptions{}))
+	run(clustertest.CeremoniesOf(m.Node).OpenProvision(ctx, node.CeremonyOptions{}))
 	create("new")
 	if unwraps("old") || unwraps("new") {
 		t.Error("the card with the former DKEK unwraps a key")

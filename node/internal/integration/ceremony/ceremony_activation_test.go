@@ -157,7 +157,7 @@ func TestDrillWaitsForLostHolders(t *testing.T) {
 			}
 			return nil
 		})
-		drill, err := s.slow.OpenDrill(t.Context(), node.CeremonyOptions{Sharing: staged.Ref()})
+		drill, err := clustertest.CeremoniesOf(s.slow.Node).OpenDrill(t.Context(), node.CeremonyOptions{Sharing: staged.Ref()})
 		if err != nil {
 			t.Fatal(err)
 		}

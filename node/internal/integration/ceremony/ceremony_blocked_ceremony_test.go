@@ -35,7 +35,7 @@ func TestACeremonySaysWhatItWaitsFor(t *testing.T) {
 		}
 		c.Leader()
 		for _, m := range c.Members {
-			if err := m.EnterSOPIN(clustertest.SecretOf(nodetest.SOPIN)); err != nil {
+			if err := clustertest.DeviceOf(m.Node).EnterSOPIN(clustertest.SecretOf(nodetest.SOPIN)); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -77,7 +77,7 @@ func TestACeremonySaysWhatItWaitsFor(t *testing.T) {
 		}
 		c.Members[1].Start()
 
-		if err := stuck.EnterSOPIN(clustertest.SecretOf(nodetest.SOPIN)); err != nil {
+		if err := clustertest.DeviceOf(stuck.Node).EnterSOPIN(clustertest.SecretOf(nodetest.SOPIN)); err != nil {
 			t.Fatal(err)
 		}
 		c.Done(opened.ID)
@@ -100,7 +100,7 @@ func TestARejectedSOPINStaysVisible(t *testing.T) {
 		c.Leader()
 		const wrong = "4444444444444444"
 		tries := soTries(t, m)
-		if err := m.EnterSOPIN(clustertest.SecretOf(wrong)); err != nil {
+		if err := clustertest.DeviceOf(m.Node).EnterSOPIN(clustertest.SecretOf(wrong)); err != nil {
 			t.Fatal(err)
 		}
 		id := clustertest.OpenProvision(t, c.Leader(), node.CeremonyOptions{Node: m.ID()})
@@ -119,7 +119,8 @@ func TestARejectedSOPINStaysVisible(t *testing.T) {
 		if why := says(); !strings.Contains(why, fmt.Sprintf("wrong SO-PIN: %d tries left", tries-1)) || !strings.Contains(why, "nodectl device enter so-pin") {
 			t.Errorf("after two minutes it says %q", why)
 		}
-		if err := m.EnterSOPIN(clustertest.SecretOf(wrong)); !errors.Is(err, node.ErrPINRejected) || !strings.Contains(err.Error(), "device enter so-pin") ||
+		if err := clustertest.DeviceOf(m.Node).EnterSOPIN(clustertest.SecretOf(wrong)); !errors.Is(err, node.ErrPINRejected) ||
+			!strings.Contains(err.Error(), "device enter so-pin") ||
 			strings.Contains(err.Error(), "enter pin") {
 			t.Errorf("the same one again: %v", err)
 		}
@@ -129,7 +130,7 @@ func TestARejectedSOPINStaysVisible(t *testing.T) {
 		if left := soTries(t, m); left != tries-1 {
 			t.Errorf("%d tries are left of %d", left, tries)
 		}
-		if err := m.EnterSOPIN(clustertest.SecretOf(clustertest.CustomSOPIN)); err != nil {
+		if err := clustertest.DeviceOf(m.Node).EnterSOPIN(clustertest.SecretOf(clustertest.CustomSOPIN)); err != nil {
 			t.Fatal(err)
 		}
 		c.Done(id)
@@ -142,7 +143,7 @@ func TestACeremonyNamesASilentRecipient(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
 		asked, away := c.Members[0], c.Members[2]
-		opened, err := asked.OpenReshare(t.Context(), node.CeremonyOptions{})
+		opened, err := clustertest.CeremoniesOf(asked.Node).OpenReshare(t.Context(), node.CeremonyOptions{})
 		clustertest.Must(t, err)
 		away.Crash()
 		c.Approve(opened.ID, 1)
@@ -167,7 +168,7 @@ func TestACeremonyAsksForTheSpare(t *testing.T) {
 			}
 			return card.open(ctx)
 		})
-		opened, err := c.Leader().OpenDrill(t.Context(), node.CeremonyOptions{Node: m.ID()})
+		opened, err := clustertest.CeremoniesOf(c.Leader().Node).OpenDrill(t.Context(), node.CeremonyOptions{Node: m.ID()})
 		if err != nil {
 			t.Fatal(err)
 		}

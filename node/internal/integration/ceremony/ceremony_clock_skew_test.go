@@ -122,7 +122,7 @@ func TestTheLeadersClockIsWrong(t *testing.T) {
 				id := clustertest.OpenProvision(t, honest, node.CeremonyOptions{Node: target.ID(), Expires: 10 * time.Minute})
 				c.Approve(id, 1)
 				c.Done(id)
-				if opened, err = honest.OpenDrill(t.Context(), node.CeremonyOptions{Expires: fsm.MaxCeremonyTTL}); err != nil {
+				if opened, err = clustertest.CeremoniesOf(honest.Node).OpenDrill(t.Context(), node.CeremonyOptions{Expires: fsm.MaxCeremonyTTL}); err != nil {
 					t.Fatal(err)
 				}
 				c.Approve(opened.ID, 1)
@@ -131,7 +131,7 @@ func TestTheLeadersClockIsWrong(t *testing.T) {
 				if _, err := honest.CreateKey(t.Context(), node.KeySpec{Name: "k", Type: hsm.ECDSAP256}); err != nil {
 					t.Fatal(err)
 				}
-				if err := honest.DeleteKey(t.Context(), "k", time.Minute); err != nil {
+				if err := clustertest.DeleteAfter(t.Context(), honest.Node, "k", time.Minute); err != nil {
 					t.Fatal(err)
 				}
 				key, _ := honest.View().Key("k")

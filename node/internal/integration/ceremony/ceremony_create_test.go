@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -49,8 +50,8 @@ func TestASlowDeviceSignsRightAfterTheCreate(t *testing.T) {
 		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpTries, Flavour: hsmtest.Slow, Delay: 2 * time.Second, Times: -1})
 		c.CreateDKEK()
 		clustertest.MakeKey(t, c.Leader(), "k")
-		use := node.KeyUse{Key: "k", Verb: node.Sign, Input: make([]byte, 32), Hash: crypto.SHA256, Here: true}
-		_, err := m.UseKey(t.Context(), m.Self(), use)
+		use := keys.Operation{Key: "k", Verb: node.Sign, Input: make([]byte, 32), Hash: crypto.SHA256, Here: true}
+		_, err := clustertest.Use(t.Context(), m.Node, use)
 		clustertest.Must(t, err)
 	})
 }
@@ -79,6 +80,6 @@ func TestASlowDeviceIsReportedWhenItsCeremonyEnds(t *testing.T) {
 			row, ok := m.View().Member(m.ID())
 			return ok && row.Device != nil && row.Device.KCV == dkek.KCV{}
 		})
-		finish(m.OpenProvision(t.Context(), node.CeremonyOptions{}))
+		finish(clustertest.CeremoniesOf(m.Node).OpenProvision(t.Context(), node.CeremonyOptions{}))
 	})
 }

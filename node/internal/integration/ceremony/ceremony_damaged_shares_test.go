@@ -137,7 +137,7 @@ func TestNoShareForADeviceWithAnUnknownKey(t *testing.T) {
 		if row := clustertest.AwaitEnd(c, id); row.Outcome != fsm.OutcomeFailed || !strings.Contains(row.Detail, "precious") || len(row.Releases) != 0 {
 			t.Errorf("it ended as %s after %d releases: %s", row.Outcome, len(row.Releases), row.Detail)
 		}
-		if _, err := c.Leader().OpenProvision(t.Context(), node.CeremonyOptions{Node: m.ID()}); err == nil ||
+		if _, err := clustertest.CeremoniesOf(c.Leader().Node).OpenProvision(t.Context(), node.CeremonyOptions{Node: m.ID()}); err == nil ||
 			!strings.Contains(err.Error(), "nodectl device quarantine --node "+m.Name) {
 			t.Errorf("another one is opened: %v", err)
 		}
@@ -269,7 +269,7 @@ func TestAShareComesBack(t *testing.T) {
 			name := clustertest.ShareFileName(epoch, 1)
 			saved := clustertest.ReadFile(a.Config.Memory, name)
 			loseShares(c, a, b)
-			if _, err := c.Leader().OpenReshare(t.Context(), node.CeremonyOptions{}); err == nil {
+			if _, err := clustertest.CeremoniesOf(c.Leader().Node).OpenReshare(t.Context(), node.CeremonyOptions{}); err == nil {
 				t.Fatal("a reshare was opened with one share")
 			}
 			a.Crash()

@@ -148,7 +148,7 @@ func TestDeviceFailsInDrill(t *testing.T) {
 					return d
 				})
 				own := m.Device.Calls(hsmtest.OpInitialise) + m.Device.Calls(hsmtest.OpImportShare)
-				opened, err := m.OpenDrill(t.Context(), node.CeremonyOptions{Node: m.ID(), Sample: 3})
+				opened, err := clustertest.CeremoniesOf(m.Node).OpenDrill(t.Context(), node.CeremonyOptions{Node: m.ID(), Sample: 3})
 				if err != nil {
 					t.Fatal(err)
 				}

@@ -57,7 +57,7 @@ func TestExport(t *testing.T) {
 		}
 		c.Done(id)
 		clustertest.ConfirmWritten(c, exporters(c, id)[0], id) // again, from a node that does not know about it yet
-		if err := exporters(c, id)[0].ShareWritten(t.Context(), id, dkek.Hash{2}); !errors.Is(err, fsm.WrongState) {
+		if err := clustertest.CeremoniesOf(exporters(c, id)[0].Node).RecordFileWritten(t.Context(), id, "", dkek.Hash{2}); !errors.Is(err, fsm.WrongState) {
 			t.Errorf("another file after the end: %v", err)
 		}
 		whole, err := dkek.CombineXORShares(shares)
@@ -127,13 +127,14 @@ func TestExportsThatAreRefused(t *testing.T) {
 		m, outside := c.Members[0], c.Members[2]
 		refused := func(at *nodetest.Member, key *secret.Bytes, code fsm.Code, says string) {
 			t.Helper()
-			_, file, err := at.ExportShare(t.Context(), key)
+			_, file, err := clustertest.CeremoniesOf(at.Node).ExportShare(t.Context(), clustertest.Self(at.Node), key)
 			if !errors.Is(err, code) || !strings.Contains(err.Error(), says) || file != nil {
 				t.Errorf("%d bytes, %v: want %s and %q", len(file), err, code, says)
 			}
 		}
 		refused(m, key, fsm.NotFound, "no open DKEK export")
-		if _, err := c.Leader().OpenExport(t.Context(), node.CeremonyOptions{Holders: []dkek.NodeID{m.ID()}}); !errors.Is(err, fsm.BadRequest) {
+		if _, err := clustertest.CeremoniesOf(c.Leader().Node).OpenDKEKExport(t.Context(),
+			node.CeremonyOptions{Holders: []dkek.NodeID{m.ID()}}); !errors.Is(err, fsm.BadRequest) {
 			t.Errorf("one holder: %v", err)
 		}
 		id := clustertest.OpenExport(t, c.Leader(), node.CeremonyOptions{Holders: []dkek.NodeID{m.ID(), c.Members[1].ID()}})
@@ -145,7 +146,7 @@ func TestExportsThatAreRefused(t *testing.T) {
 		fast.Store(int64(2 * time.Hour))
 		refused(m, key, fsm.Expired, "by the clock of "+m.Name)
 		fast.Store(0)
-		if err := m.ShareWritten(t.Context(), id, dkek.Hash{1}); !errors.Is(err, fsm.WrongState) {
+		if err := clustertest.CeremoniesOf(m.Node).RecordFileWritten(t.Context(), id, "", dkek.Hash{1}); !errors.Is(err, fsm.WrongState) {
 			t.Errorf("written before it was released: %v", err)
 		}
 		if row, _ := c.Leader().View().Ceremony(id); len(row.Releases) != 0 {
@@ -195,7 +196,7 @@ func TestNothingIsExportedUnapproved(t *testing.T) {
 				})
 				row, _ := m.View().Ceremony(id)
 				forge(m, row)
-				_, file, err := m.ExportShare(t.Context(), secret.Random(keyblob.ShareKeySize))
+				_, file, err := clustertest.CeremoniesOf(m.Node).ExportShare(t.Context(), clustertest.Self(m.Node), secret.Random(keyblob.ShareKeySize))
 				if err == nil || file != nil || !strings.Contains(err.Error(), "approv") {
 					t.Errorf("%d bytes left: %v", len(file), err)
 				}
@@ -225,9 +226,9 @@ func TestCrashInExport(t *testing.T) {
 				ctx, die := context.WithCancel(t.Context())
 				failed := make(chan error, 1)
 				go func(n *node.Node) {
-					_, _, err := n.ExportShare(ctx, secret.Random(keyblob.ShareKeySize))
+					_, _, err := clustertest.CeremoniesOf(n).ExportShare(ctx, clustertest.Self(n), secret.Random(keyblob.ShareKeySize))
 					if err == nil {
-						err = n.ShareWritten(ctx, id, dkek.Hash{1})
+						err = clustertest.CeremoniesOf(n).RecordFileWritten(ctx, id, "", dkek.Hash{1})
 					}
 					failed <- err
 				}(victim.Node)
@@ -274,7 +275,7 @@ func TestExportThatExpires(t *testing.T) {
 		if cluster, _ := c.Leader().View().Cluster(); !strings.Contains(cluster.ReshareDue, id.String()) {
 			t.Errorf("no reshare is due: %q", cluster.ReshareDue)
 		}
-		if err := m.ShareWritten(t.Context(), id, dkek.Hash{1}); !errors.Is(err, fsm.WrongState) {
+		if err := clustertest.CeremoniesOf(m.Node).RecordFileWritten(t.Context(), id, "", dkek.Hash{1}); !errors.Is(err, fsm.WrongState) {
 			t.Errorf("written after its end: %v", err)
 		}
 	})
@@ -293,7 +294,8 @@ func TestNoFileOfADamagedShare(t *testing.T) {
 		content[len(content)-40] ^= 1
 		clustertest.WriteFile(m.Config.Memory, "shares/1-1", content)
 		var bad *dkek.ShareError
-		if _, file, err := m.ExportShare(t.Context(), secret.Random(keyblob.ShareKeySize)); !errors.As(err, &bad) || file != nil {
+		if _, file, err := clustertest.CeremoniesOf(m.Node).ExportShare(t.Context(), clustertest.Self(m.Node),
+			secret.Random(keyblob.ShareKeySize)); !errors.As(err, &bad) || file != nil {
 			t.Errorf("%d bytes: %v", len(file), err)
 		}
 		if row, _ := c.Leader().View().Ceremony(id); len(row.Releases) != 0 {

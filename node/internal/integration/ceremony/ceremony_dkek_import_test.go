@@ -42,7 +42,8 @@ func TestImport(t *testing.T) {
 				t.Errorf("%s: KCV %v, want %v", m.Name, kcv, e.KCV)
 			}
 		}
-		_, err := c.Leader().OpenImport(t.Context(), []node.ImportPart{clustertest.ImportPart(c.Members[0], 3)}, e.KCV, node.CeremonyOptions{})
+		_, err := clustertest.CeremoniesOf(c.Leader().Node).OpenDKEKImport(t.Context(), []ceremony.ImportPart{clustertest.ImportPart(c.Members[0], 3)}, e.KCV,
+			node.CeremonyOptions{})
 		if !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), "new cluster") {
 			t.Errorf("another import: %v", err)
 		}
@@ -96,16 +97,18 @@ func TestSharesThatAreRefused(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{Blank: true})
 		e := clustertest.NewExistingCards(t, 2)
 		m := c.Members[1]
-		_, err := m.EnterShares(t.Context(), e.Shares)
+		_, err := clustertest.CeremoniesOf(m.Node).EnterShares(t.Context(), e.Shares)
 		if !errors.Is(err, fsm.NotFound) || !strings.Contains(clustertest.WithHint(err), "cluster setup --at "+m.Name) {
 			t.Errorf("before it is opened: %v", err)
 		}
-		_, err = m.OpenImport(t.Context(), []node.ImportPart{clustertest.ImportPart(m, 1)}, dkek.KCV{}, node.CeremonyOptions{})
+		_, err = clustertest.CeremoniesOf(m.Node).OpenDKEKImport(t.Context(), []ceremony.ImportPart{clustertest.ImportPart(m, 1)}, dkek.KCV{},
+			node.CeremonyOptions{})
 		if !errors.Is(err, fsm.BadRequest) || !strings.Contains(err.Error(), "key check value") {
 			t.Fatalf("an import without a check value: %v", err)
 		}
 		id := clustertest.OpenImport(t, c.Leader(), e.KCV, clustertest.ImportPart(m, 2))
-		if _, err := m.EnterShares(t.Context(), e.Shares); !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), "waiting for approvals") {
+		if _, err := clustertest.CeremoniesOf(m.Node).EnterShares(t.Context(), e.Shares); !errors.Is(err, fsm.WrongState) ||
+			!strings.Contains(err.Error(), "waiting for approvals") {
 			t.Errorf("before it is approved: %v", err)
 		}
 		c.Approve(id, 1)
@@ -123,7 +126,8 @@ func TestSharesThatAreRefused(t *testing.T) {
 			"one of another DKEK":  {m, []*dkek.Secret{e.Shares[0], secret.Random(dkek.Size)}, fsm.Conflict, e.KCV.String() + " was approved"},
 			"another DKEK, wholly": {m, clustertest.NewExistingCards(t, 2).Shares, fsm.Conflict, e.KCV.String() + " was approved"},
 		} {
-			if _, err := try.at.EnterShares(t.Context(), try.shares); !errors.Is(err, try.code) || !strings.Contains(err.Error(), try.says) {
+			if _, err := clustertest.CeremoniesOf(try.at.Node).EnterShares(t.Context(), try.shares); !errors.Is(err, try.code) ||
+				!strings.Contains(err.Error(), try.says) {
 				t.Errorf("%s: %v, want %s and %q", name, err, try.code, try.says)
 			}
 		}
@@ -133,7 +137,7 @@ func TestSharesThatAreRefused(t *testing.T) {
 		pause := clustertest.PauseAt(c.Members[0], "gathered")
 		clustertest.EnterShares(c, m, e.Shares...)
 		pause.RunAndResume(c, func() {
-			if _, err := m.EnterShares(t.Context(), e.Shares); !errors.Is(err, fsm.Exists) {
+			if _, err := clustertest.CeremoniesOf(m.Node).EnterShares(t.Context(), e.Shares); !errors.Is(err, fsm.Exists) {
 				t.Errorf("again: %v", err)
 			}
 		})
@@ -156,7 +160,7 @@ func TestSharesAreNotDealtUnapproved(t *testing.T) {
 		c.Eventually("the import is known", func() bool { _, ok := m.View().Ceremony(id); return ok })
 		row, _ := m.View().Ceremony(id)
 		row.Approved = 1
-		if _, err := m.EnterShares(t.Context(), e.Shares); err == nil || !strings.Contains(err.Error(), "approv") {
+		if _, err := clustertest.CeremoniesOf(m.Node).EnterShares(t.Context(), e.Shares); err == nil || !strings.Contains(err.Error(), "approv") {
 			t.Errorf("shares of an import that nobody approved: %v", err)
 		}
 		if sharing, _ := m.View().Sharing(1, 1); len(sharing.Dealings) != 0 {
@@ -258,7 +262,8 @@ func TestCrashOfAnImportingNodeThatHoldsNothing(t *testing.T) {
 			holders = append(holders, m.ID())
 		}
 		s := clustertest.HoldAt(victim, "dealt")
-		opened, err := c.Leader().OpenImport(t.Context(), []node.ImportPart{clustertest.ImportPart(victim, 2)}, e.KCV, node.CeremonyOptions{Holders: holders})
+		opened, err := clustertest.CeremoniesOf(c.Leader().Node).OpenDKEKImport(t.Context(), []ceremony.ImportPart{clustertest.ImportPart(victim, 2)}, e.KCV,
+			node.CeremonyOptions{Holders: holders})
 		if err != nil {
 			t.Fatal(err)
 		}

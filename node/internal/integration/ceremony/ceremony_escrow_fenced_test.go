@@ -26,7 +26,8 @@ func TestAFencedNodeReturnsNoEscrowFile(t *testing.T) {
 		i := slices.IndexFunc(c.Members, func(m *nodetest.Member) bool { return !slices.Contains(busy, m) })
 		_, writer := escrowFile(c, id, names[i])
 		clustertest.Must(t, clustertest.LocalOf(writer.Node).Fence())
-		if file, err := writer.EscrowFile(t.Context(), id, names[i]); !errors.Is(err, local.ErrFenced) {
+		if file, err := clustertest.CeremoniesOf(writer.Node).BuildEscrowFile(t.Context(), clustertest.Self(writer.Node), id, names[i]); !errors.Is(err,
+			local.ErrFenced) {
 			t.Errorf("got %d bytes and the error %v, want ErrFenced", len(file), err)
 		}
 	})

@@ -54,7 +54,7 @@ func newKeepers(t *testing.T, names []string, writers ...*nodetest.Member) keepe
 
 func openEscrow(t *testing.T, m *nodetest.Member, k keepers, options node.CeremonyOptions) fsm.CeremonyID {
 	t.Helper()
-	opened, err := m.OpenEscrow(t.Context(), k.people, options)
+	opened, err := clustertest.CeremoniesOf(m.Node).OpenEscrow(t.Context(), k.people, options)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -89,7 +89,8 @@ func escrowFile(c *nodetest.Cluster, id fsm.CeremonyID, name string) (content []
 	at = memberOf(c, person.Writer)
 	c.Eventually("the file of "+name, func() bool {
 		var err error
-		if content, err = at.EscrowFile(c.T.Context(), id, name); err != nil && !errors.Is(err, fsm.WrongState) && !errors.Is(err, fsm.NotFound) {
+		if content, err = clustertest.CeremoniesOf(at.Node).BuildEscrowFile(c.T.Context(), clustertest.Self(at.Node), id, name); err != nil &&
+			!errors.Is(err, fsm.WrongState) && !errors.Is(err, fsm.NotFound) {
 			c.T.Fatalf("%s: %v", at.Name, err)
 		}
 		return err == nil
@@ -101,7 +102,7 @@ func escrowFile(c *nodetest.Cluster, id fsm.CeremonyID, name string) (content []
 func keep(c *nodetest.Cluster, id fsm.CeremonyID, name string) []byte {
 	c.T.Helper()
 	content, at := escrowFile(c, id, name)
-	if err := at.EscrowWritten(c.T.Context(), id, name, sha256.Sum256(content)); err != nil {
+	if err := clustertest.CeremoniesOf(at.Node).RecordFileWritten(c.T.Context(), id, name, sha256.Sum256(content)); err != nil {
 		c.T.Fatalf("%s: %v", at.Name, err)
 	}
 	return content
@@ -152,13 +153,15 @@ func TestEscrow(t *testing.T) {
 				t.Error("a file that was requested again is encrypted the same way")
 			}
 			hash := dkek.Hash(sha256.Sum256(files[name]))
-			if _, err := at.EscrowFile(t.Context(), id, name); !errors.Is(err, fsm.Exists) && !errors.Is(err, fsm.WrongState) {
+			if _, err := clustertest.CeremoniesOf(at.Node).BuildEscrowFile(t.Context(), clustertest.Self(at.Node), id, name); !errors.Is(err, fsm.Exists) &&
+				!errors.Is(err, fsm.WrongState) {
 				t.Errorf("after it is recorded: %v", err)
 			}
-			if err := at.EscrowWritten(t.Context(), id, name, hash); err != nil {
+			if err := clustertest.CeremoniesOf(at.Node).RecordFileWritten(t.Context(), id, name, hash); err != nil {
 				t.Errorf("recorded again: %v", err)
 			}
-			if err := at.EscrowWritten(t.Context(), id, name, dkek.Hash{1}); !errors.Is(err, fsm.Exists) && !errors.Is(err, fsm.WrongState) {
+			if err := clustertest.CeremoniesOf(at.Node).RecordFileWritten(t.Context(), id, name, dkek.Hash{1}); !errors.Is(err, fsm.Exists) &&
+				!errors.Is(err, fsm.WrongState) {
 				t.Errorf("another one is recorded: %v", err)
 			}
 		}
@@ -235,13 +238,13 @@ func TestEscrowsThatAreRefused(t *testing.T) {
 		} {
 			bad, options := keepers{people: slices.Clone(k.people)}, node.CeremonyOptions{Threshold: 2}
 			change(&bad, &options)
-			if _, err := m.OpenEscrow(t.Context(), bad.people, options); !errors.Is(err, fsm.BadRequest) {
+			if _, err := clustertest.CeremoniesOf(m.Node).OpenEscrow(t.Context(), bad.people, options); !errors.Is(err, fsm.BadRequest) {
 				t.Errorf("%s: %v", name, err)
 			}
 		}
 		refused := func(at *nodetest.Member, id fsm.CeremonyID, name string, code fsm.Code, says string) {
 			t.Helper()
-			file, err := at.EscrowFile(t.Context(), id, name)
+			file, err := clustertest.CeremoniesOf(at.Node).BuildEscrowFile(t.Context(), clustertest.Self(at.Node), id, name)
 			if !errors.Is(err, code) || !strings.Contains(err.Error(), says) || file != nil {
 				t.Errorf("%d bytes, %v: want %s and %q", len(file), err, code, says)
 			}
@@ -269,7 +272,7 @@ func TestEscrowsThatAreRefused(t *testing.T) {
 		fast.Store(int64(2 * time.Hour))
 		refused(m, id, "alice", fsm.Expired, "by the clock of "+m.Name)
 		fast.Store(0)
-		if err := outside.EscrowWritten(t.Context(), id, "alice", dkek.Hash{1}); !errors.Is(err, fsm.NotAllowed) {
+		if err := clustertest.CeremoniesOf(outside.Node).RecordFileWritten(t.Context(), id, "alice", dkek.Hash{1}); !errors.Is(err, fsm.NotAllowed) {
 			t.Errorf("written by another node: %v", err)
 		}
 		if row, _ := c.Leader().View().Ceremony(id); len(row.Releases) != 4 || len(row.Files) != 0 {
@@ -299,7 +302,7 @@ func TestNothingIsEscrowedUnapproved(t *testing.T) {
 			if row, _ := m.View().Ceremony(id); len(row.Dealings) > 0 || len(row.Releases) > 0 {
 				t.Errorf("%s: %d dealings, %d releases", m.Name, len(row.Dealings), len(row.Releases))
 			}
-			if file, err := m.EscrowFile(t.Context(), id, "alice"); err == nil {
+			if file, err := clustertest.CeremoniesOf(m.Node).BuildEscrowFile(t.Context(), clustertest.Self(m.Node), id, "alice"); err == nil {
 				t.Errorf("%s: %d bytes", m.Name, len(file))
 			}
 		}
@@ -415,8 +418,8 @@ func TestCrashInEscrow(t *testing.T) {
 				failed := make(chan error, 1)
 				go func(n *node.Node) {
 					for ctx.Err() == nil && !s.Reached.Load() {
-						if content, err := n.EscrowFile(ctx, id, "alice"); err == nil {
-							if err = n.EscrowWritten(ctx, id, "alice", sha256.Sum256(content)); err == nil {
+						if content, err := clustertest.CeremoniesOf(n).BuildEscrowFile(ctx, clustertest.Self(n), id, "alice"); err == nil {
+							if err = clustertest.CeremoniesOf(n).RecordFileWritten(ctx, id, "alice", sha256.Sum256(content)); err == nil {
 								failed <- nil
 								return
 							}

@@ -27,7 +27,7 @@ func TestAValidOperatorSetIsPinnedBeforeAForgedOne(t *testing.T) {
 		for _, name := range []string{"second", "third"} {
 			operators := []fsm.Operator{c.Operators[0].Public(), nodetest.NewOperator(name).Public()}
 			proposal := fsm.Proposal{Operators: operators, Approvals: 1}
-			opened, err := m.OpenGovern(t.Context(), proposal, node.CeremonyOptions{})
+			opened, err := clustertest.CeremoniesOf(m.Node).OpenOperatorChange(t.Context(), proposal, node.CeremonyOptions{})
 			clustertest.Must(t, err)
 			c.Approve(opened.ID, 1)
 			c.Done(opened.ID)

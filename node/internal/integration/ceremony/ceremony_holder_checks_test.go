@@ -88,7 +88,7 @@ func (f *forgery) govern() {
 	f.t.Helper()
 	before := *f.row
 	proposal := fsm.Proposal{Operators: []fsm.Operator{f.Operators[0].Public(), f.Operators[1].Public()}, Approvals: 2}
-	opened, err := f.Leader().OpenGovern(f.t.Context(), proposal, node.CeremonyOptions{})
+	opened, err := clustertest.CeremoniesOf(f.Leader().Node).OpenOperatorChange(f.t.Context(), proposal, node.CeremonyOptions{})
 	if err != nil {
 		f.t.Fatal(err)
 	}

@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/plainkey"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -58,7 +59,7 @@ func decrypts(t *testing.T, m *nodetest.Member, ref string, key plainkey.Key) {
 	clustertest.Must(t, err)
 	gcm, err := cipher.NewGCMWithRandomNonce(block)
 	clustertest.Must(t, err)
-	used, err := m.UseKey(t.Context(), m.Self(), node.KeyUse{Key: ref, Verb: node.Decrypt, Input: gcm.Seal(nil, nil, []byte("old"), nil), Here: true})
+	used, err := clustertest.Use(t.Context(), m.Node, keys.Operation{Key: ref, Verb: node.Decrypt, Input: gcm.Seal(nil, nil, []byte("old"), nil), Here: true})
 	if err != nil || string(used.Output) != "old" {
 		t.Errorf("%s: %q, %v", ref, used.Output, err)
 	}
@@ -75,7 +76,7 @@ func TestOneOperatorImportsIntoASoftwareDevice(t *testing.T) {
 		if row := clustertest.AwaitEnd(c, id); opened.Needed != 0 || row.Outcome != fsm.OutcomeSuccess || len(row.Releases) > 0 {
 			t.Fatalf("%d approvals, %s %s, %d releases", opened.Needed, row.Outcome, row.Detail, len(row.Releases))
 		}
-		key, err := c.Members[0].ShowKey(t.Context(), "k")
+		key, err := c.Members[0].Client().KeyShow(t.Context(), api.KeyQuery{Key: "k"})
 		if err != nil || key.Labels["from"] != "vault" || len(key.Versions[1].HeldBy) != 3 || key.Versions[1].Imported != keys[1].Source.String() {
 			t.Errorf("%+v, %v", key, err)
 		}
@@ -155,7 +156,7 @@ func TestAnImportWhoseNodeRestarts(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{Operators: 2, Approvals: 2})
 		cluster, _ := c.Leader().View().Cluster()
 		proposal := fsm.Proposal{Operators: cluster.Operators.Operators, Approvals: 2, Policy: fsm.Policy{DualControl: true}}
-		govern, err := c.Leader().OpenGovern(t.Context(), proposal, node.CeremonyOptions{})
+		govern, err := clustertest.CeremoniesOf(c.Leader().Node).OpenOperatorChange(t.Context(), proposal, node.CeremonyOptions{})
 		clustertest.Must(t, err)
 		c.Approve(govern.ID, 2)
 		key := clustertest.PlainKey(t, hsm.AES256)

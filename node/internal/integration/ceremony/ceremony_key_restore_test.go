@@ -178,7 +178,7 @@ func TestAMadeUpKeyInDrills(t *testing.T) {
 		plugScratch(c, func(card *scratchCard) hsm.Device { return card })
 		staged, _ := c.Leader().View().Sharing(2, 1)
 		drill := func(m *nodetest.Member, sharing fsm.SharingRef, want fsm.Outcome) {
-			opened, err := c.Leader().OpenDrill(t.Context(), node.CeremonyOptions{Node: m.ID(), Sharing: sharing})
+			opened, err := clustertest.CeremoniesOf(c.Leader().Node).OpenDrill(t.Context(), node.CeremonyOptions{Node: m.ID(), Sharing: sharing})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -255,7 +255,7 @@ func TestDrillOfAnotherDKEKWithItsCheckValue(t *testing.T) {
 		plugScratch(c, func(card *scratchCard) hsm.Device { return sameValue{card, before.KCV} })
 		staged, _ := c.Leader().View().Sharing(2, 1)
 		for _, m := range c.Members {
-			opened, err := c.Leader().OpenDrill(t.Context(), node.CeremonyOptions{Node: m.ID(), Sharing: staged.Ref()})
+			opened, err := clustertest.CeremoniesOf(c.Leader().Node).OpenDrill(t.Context(), node.CeremonyOptions{Node: m.ID(), Sharing: staged.Ref()})
 			if err != nil {
 				t.Fatal(err)
 			}

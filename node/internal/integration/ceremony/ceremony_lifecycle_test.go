@@ -51,11 +51,11 @@ func TestProvisionOfAReadyDevice(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
 		target, opener := c.Follower(), c.Leader()
-		_, err := opener.OpenProvision(t.Context(), node.CeremonyOptions{Node: target.ID()})
+		_, err := clustertest.CeremoniesOf(opener.Node).OpenProvision(t.Context(), node.CeremonyOptions{Node: target.ID()})
 		if !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), target.Name) || !strings.Contains(clustertest.WithHint(err), "device wipe") {
 			t.Fatalf("asked to provision a device that has the DKEK: %v", err)
 		}
-		if _, err := target.OpenProvision(t.Context(), node.CeremonyOptions{}); !errors.Is(err, fsm.WrongState) {
+		if _, err := clustertest.CeremoniesOf(target.Node).OpenProvision(t.Context(), node.CeremonyOptions{}); !errors.Is(err, fsm.WrongState) {
 			t.Fatalf("asked to provision its own device that has the DKEK: %v", err)
 		}
 		b := clustertest.NewBrowser(t, c, c.Operators[0].Key)
@@ -87,7 +87,7 @@ func TestReplaceALostNode(t *testing.T) {
 			strings.Contains(all, "reshare") || status.DKEK.ReshareDue != "" {
 			t.Errorf("the advice about the lost node: %s; a reshare is due: %q", all, status.DKEK.ReshareDue)
 		}
-		if _, err := c.Leader().OpenReshare(t.Context(), node.CeremonyOptions{}); !errors.As(err, new(*api.Error)) {
+		if _, err := clustertest.CeremoniesOf(c.Leader().Node).OpenReshare(t.Context(), node.CeremonyOptions{}); !errors.As(err, new(*api.Error)) {
 			t.Errorf("a reshare with the lost node: %v", err)
 		} else if said := new(api.Error); errors.As(err, &said) && !strings.Contains(said.Hint, "nodectl cluster remove "+gone) {
 			t.Errorf("the hint for a reshare with the lost node: %+v", said)
@@ -238,7 +238,7 @@ func TestGovern(t *testing.T) {
 		away.Crash()
 		fresh := nodetest.NewOperator("fresh")
 		proposal := fsm.Proposal{Operators: []fsm.Operator{c.Operators[0].Public(), fresh.Public()}, Approvals: 1}
-		opened, err := c.Leader().OpenGovern(t.Context(), proposal, node.CeremonyOptions{Reason: "somebody left"})
+		opened, err := clustertest.CeremoniesOf(c.Leader().Node).OpenOperatorChange(t.Context(), proposal, node.CeremonyOptions{Reason: "somebody left"})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -276,7 +276,7 @@ func TestDrill(t *testing.T) {
 		for i := range 4 {
 			clustertest.MakeKey(t, c.Leader(), fmt.Sprintf("key-%d", i))
 		}
-		opened, err := c.Leader().OpenDrill(t.Context(), node.CeremonyOptions{Sample: 3})
+		opened, err := clustertest.CeremoniesOf(c.Leader().Node).OpenDrill(t.Context(), node.CeremonyOptions{Sample: 3})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -295,7 +295,7 @@ func TestADrillIsRefusedIfTheSharesAreLost(t *testing.T) {
 		c := nodetest.Start(t, 3)
 		c.CrashAll()
 		clustertest.RestoreSurvivors(t, c, c.Members[0])
-		_, err := c.Leader().OpenDrill(t.Context(), node.CeremonyOptions{})
+		_, err := clustertest.CeremoniesOf(c.Leader().Node).OpenDrill(t.Context(), node.CeremonyOptions{})
 		if !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), "cluster change --escrow") {
 			t.Errorf("a drill with one share of two: %v", err)
 		}
@@ -339,7 +339,8 @@ func TestDrillProvesAStagedSharing(t *testing.T) {
 		// holder itself has seen the check value.
 		first := c.Leader()
 		for i, m := range append([]*nodetest.Member{first}, clustertest.Others(c, first)...) {
-			opened, err := c.Leader().OpenDrill(t.Context(), node.CeremonyOptions{Node: m.ID(), Sample: 1, Sharing: staged.Ref()})
+			opened, err := clustertest.CeremoniesOf(c.Leader().Node).OpenDrill(t.Context(),
+				node.CeremonyOptions{Node: m.ID(), Sample: 1, Sharing: staged.Ref()})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -462,7 +463,7 @@ func TestCrashBeforePins(t *testing.T) {
 		s := clustertest.HoldAt(victim, "govern committed")
 		fresh := nodetest.NewOperator("fresh")
 		proposal := fsm.Proposal{Operators: []fsm.Operator{c.Operators[0].Public(), fresh.Public()}, Approvals: 2}
-		opened, err := c.Leader().OpenGovern(t.Context(), proposal, node.CeremonyOptions{})
+		opened, err := clustertest.CeremoniesOf(c.Leader().Node).OpenOperatorChange(t.Context(), proposal, node.CeremonyOptions{})
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -47,26 +47,26 @@ func TestARekeyGivesALostDeviceTheDKEKOnlyIfThatIsAccepted(t *testing.T) {
 		stolen, serial := r.Members[2], serialOf(r.Members[2])
 		recordLoss(r.Cluster, serial)
 		wantWeakness(t, r.Cluster, stolen.Name+" still uses this device")
-		check, err := r.Leader().CheckRekey(t.Context(), dkek.NodeID{}, dkek.NodeID{})
+		check, err := clustertest.CeremoniesOf(r.Leader().Node).CheckRekey(t.Context(), dkek.NodeID{}, dkek.NodeID{})
 		if clustertest.Must(t, err); !slices.Contains(check.Warnings, safety.LostDeviceWarning(stolen.Name, serial)) {
 			t.Errorf("the check warns of %q", check.Warnings)
 		}
 		for _, notLost := range [][]string{nil, {"another"}} {
-			_, err := r.Leader().OpenRekey(t.Context(), node.CeremonyOptions{NotLost: notLost})
+			_, err := clustertest.CeremoniesOf(r.Leader().Node).OpenRekey(t.Context(), node.CeremonyOptions{NotLost: notLost})
 			wantLostRefusal(t, err, serial)
 		}
 
 		accepting := node.CeremonyOptions{NotLost: []string{serial}}
-		r.stepWith(r.Leader().OpenRekey, accepting)
+		r.stepWith(clustertest.CeremoniesOf(r.Leader().Node).OpenRekey, accepting)
 		for range 3 { // the rewrap, and the refills of the other devices
 			clustertest.RekeyStep(r.Cluster)
 		}
-		_, err = stolen.OpenProvision(t.Context(), node.CeremonyOptions{})
+		_, err = clustertest.CeremoniesOf(stolen.Node).OpenProvision(t.Context(), node.CeremonyOptions{})
 		wantLostRefusal(t, err, serial)
 		if kcv := clustertest.DeviceKCV(t, stolen); kcv != r.first {
 			t.Fatalf("the lost device has the DKEK %v", kcv)
 		}
-		r.stepWith(stolen.OpenProvision, accepting)
+		r.stepWith(clustertest.CeremoniesOf(stolen.Node).OpenProvision, accepting)
 		wantAccess(r.Cluster, api.ProtectionBad)
 		wantWeakness(t, r.Cluster, fmt.Sprint("is lost with the DKEK ", clustertest.DeviceKCV(t, r.Members[0])))
 	})

@@ -163,7 +163,8 @@ func TestWrongDealerWithoutSpare(t *testing.T) {
 		if row := clustertest.AwaitEnd(c, id); row.Outcome != fsm.OutcomeFailed {
 			t.Fatalf("%s: %s", row.Outcome, row.Detail)
 		}
-		opened, err := c.Leader().OpenReshare(t.Context(), node.CeremonyOptions{Purpose: strings.Repeat("x", fsm.MaxShortTextLen)})
+		opened, err := clustertest.CeremoniesOf(c.Leader().Node).OpenReshare(t.Context(),
+			node.CeremonyOptions{Purpose: strings.Repeat("x", fsm.MaxShortTextLen)})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -185,7 +186,7 @@ func TestOneMemberBlamesNoDealers(t *testing.T) {
 		liar := c.Follower()
 		cluster, _ := liar.View().Cluster()
 		for range 3 {
-			opened, err := liar.OpenReshare(t.Context(), node.CeremonyOptions{})
+			opened, err := clustertest.CeremoniesOf(liar.Node).OpenReshare(t.Context(), node.CeremonyOptions{})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -199,7 +200,7 @@ func TestOneMemberBlamesNoDealers(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		if opened, err := c.Leader().OpenReshare(t.Context(), node.CeremonyOptions{}); err != nil || opened.Terms.Purpose != "" {
+		if opened, err := clustertest.CeremoniesOf(c.Leader().Node).OpenReshare(t.Context(), node.CeremonyOptions{}); err != nil || opened.Terms.Purpose != "" {
 			t.Errorf("an honest node: %+v, %v", opened, err)
 		}
 	})

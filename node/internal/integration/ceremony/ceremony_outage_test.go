@@ -16,6 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/ceremony"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -40,8 +41,8 @@ func (r *rekeying) pull(members ...*nodetest.Member) {
 	}
 }
 
-func (r *rekeying) check() node.RekeyCheck {
-	check, err := r.Members[0].CheckRekey(r.t.Context(), r.Members[0].ID(), r.Members[len(r.Members)-1].ID())
+func (r *rekeying) check() ceremony.RekeyCheck {
+	check, err := clustertest.CeremoniesOf(r.Members[0].Node).CheckRekey(r.t.Context(), r.Members[0].ID(), r.Members[len(r.Members)-1].ID())
 	clustertest.Must(r.t, err)
 	return check
 }
@@ -68,12 +69,12 @@ func TestTheLastWorkingCardIsRefilledOnlyIfThatIsAccepted(t *testing.T) {
 			r.Approve(opened.ID, 1)
 			r.Done(opened.ID)
 		}
-		needsAcceptance(m.OpenRekey)
+		needsAcceptance(clustertest.CeremoniesOf(m.Node).OpenRekey)
 		if check := r.check(); check.Obstacles != nil {
 			t.Errorf("the rewrap is delayed: %q", check.Obstacles)
 		}
 		clustertest.RekeyStep(r.Cluster)
-		needsAcceptance(m.OpenProvision)
+		needsAcceptance(clustertest.CeremoniesOf(m.Node).OpenProvision)
 		r.Eventually("the keys are back", func() bool { return r.use(m.Node) == nil })
 	})
 }
@@ -230,7 +231,7 @@ func TestAUseSaysThatItWaitsForTheRekey(t *testing.T) {
 		virtualtime.Sleep(time.Minute)
 		key, err := r.Members[0].Key(t.Context(), "aes")
 		clustertest.Must(t, err)
-		if _, err := key.Encrypt(t.Context(), []byte("text"), nil); !errors.Is(err, node.ErrRekey) || !errors.Is(err, node.ErrNotHere) {
+		if _, err := r.Members[0].Encrypt(t.Context(), key.Name(), []byte("text"), nil); !errors.Is(err, node.ErrRekey) || !errors.Is(err, node.ErrNotHere) {
 			t.Error(err)
 		}
 	})

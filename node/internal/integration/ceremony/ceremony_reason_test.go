@@ -26,7 +26,7 @@ func TestAReasonAcceptsNoOutage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := startWithCards(t, 2)
 		r.pull(r.Members[1])
-		_, err := r.Members[0].OpenRekey(t.Context(), node.CeremonyOptions{Reason: outageMarker})
+		_, err := clustertest.CeremoniesOf(r.Members[0].Node).OpenRekey(t.Context(), node.CeremonyOptions{Reason: outageMarker})
 		wantText(t, fmt.Sprint(err), "no other device could serve")
 	})
 }
@@ -37,7 +37,7 @@ func TestAReasonOverridesNoLoss(t *testing.T) {
 		c := nodetest.Start(t, 1)
 		serial := serialOf(c.Leader())
 		recordLoss(c, serial)
-		_, err := c.Leader().OpenRekey(t.Context(), node.CeremonyOptions{Reason: notLostMarker(serial)})
+		_, err := clustertest.CeremoniesOf(c.Leader().Node).OpenRekey(t.Context(), node.CeremonyOptions{Reason: notLostMarker(serial)})
 		wantLostRefusal(t, err, serial)
 	})
 }
@@ -74,13 +74,13 @@ func TestVersion14RefusesMarkersAndNotLost(t *testing.T) {
 			"--not-lost SERIAL":       {Reason: notLostMarker("S")},
 			"nodectl cluster upgrade": {NotLost: []string{"S"}},
 		} {
-			_, err := m.OpenRekey(t.Context(), options)
+			_, err := clustertest.CeremoniesOf(m.Node).OpenRekey(t.Context(), options)
 			wantText(t, clustertest.WithHint(err), want)
 		}
 
 		// These are the requests with which the nodectl of 0.8.0 implements --accept-outage.
-		r.stepWith(m.OpenRekey, node.CeremonyOptions{Reason: outageMarker, AcceptOutage: true})
-		_, err := m.OpenRewrap(t.Context(), m.ID(), m.ID(), node.CeremonyOptions{Reason: outageMarker})
+		r.stepWith(clustertest.CeremoniesOf(m.Node).OpenRekey, node.CeremonyOptions{Reason: outageMarker, AcceptOutage: true})
+		_, err := clustertest.CeremoniesOf(m.Node).OpenRewrap(t.Context(), m.ID(), m.ID(), node.CeremonyOptions{Reason: outageMarker})
 		clustertest.Must(t, err)
 	})
 }

@@ -15,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/ceremony"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -36,7 +37,7 @@ type keptFiles map[string][]*dkek.Secret
 
 // export gives people files of the DKEK in force.
 func (r *rekeying) export(kept keptFiles) {
-	opened, err := r.Leader().OpenExport(r.t.Context(), node.CeremonyOptions{})
+	opened, err := clustertest.CeremoniesOf(r.Leader().Node).OpenDKEKExport(r.t.Context(), node.CeremonyOptions{})
 	clustertest.Must(r.t, err)
 	r.Approve(opened.ID, 1)
 	kcv := opened.Terms.Source.KCV.String()
@@ -98,7 +99,7 @@ func TestTheAdviceBringsTheKeysBack(t *testing.T) {
 				if status.DKEK.Recovery.Way != row.way {
 					t.Fatalf("%+v", status.DKEK.Recovery)
 				}
-				_, refusal := m.OpenReshare(t.Context(), node.CeremonyOptions{})
+				_, refusal := clustertest.CeremoniesOf(m.Node).OpenReshare(t.Context(), node.CeremonyOptions{})
 				for _, text := range []string{warning, status.DKEK.Rekey.Todo, fmt.Sprint(refusal), fmt.Sprint(r.check().Obstacles)} {
 					wantText(t, text, advice)
 				}
@@ -110,7 +111,8 @@ func TestTheAdviceBringsTheKeysBack(t *testing.T) {
 					r.rebuild(kept[r.first.String()], backup)
 					return
 				}
-				opened, err := m.OpenReshareFrom(t.Context(), []node.ImportPart{clustertest.ImportPart(m, 2)}, node.CeremonyOptions{})
+				opened, err := clustertest.CeremoniesOf(m.Node).OpenReshareFromFiles(t.Context(), []ceremony.ImportPart{clustertest.ImportPart(m, 2)},
+					node.CeremonyOptions{})
 				clustertest.Must(t, err)
 				r.Approve(opened.ID, 1)
 				clustertest.EnterShares(r.Cluster, m, kept[status.DKEK.KCV]...)

@@ -31,9 +31,10 @@ type rekeying struct {
 func startRekeying(t *testing.T, n int, options nodetest.Options) *rekeying {
 	r := &rekeying{Fixture: clustertest.Start(t, n, options), t: t}
 	r.public, r.first = r.Create(r.Leader(), "ec", hsm.ECDSAP256).Public(), clustertest.DeviceKCV(t, r.Leader())
-	var err error
-	r.ciphertext, err = r.Create(r.Leader(), "aes", hsm.AES256).Encrypt(t.Context(), []byte("from before"), nil)
+	r.Create(r.Leader(), "aes", hsm.AES256)
+	sealed, err := r.Leader().Encrypt(t.Context(), "aes", []byte("from before"), nil)
 	clustertest.Must(t, err)
+	r.ciphertext = sealed.Ciphertext
 	clustertest.AwaitCopies(t, r.Cluster, r.Leader(), n, "ec", "aes")
 	return r
 }
@@ -73,7 +74,7 @@ func (r *rekeying) use(m *node.Node) error {
 	if err != nil {
 		return err
 	}
-	signature, err := ec.SignContext(ctx, clustertest.Digest[:], crypto.SHA256)
+	signature, err := ec.WithContext(ctx).Sign(nil, clustertest.Digest[:], crypto.SHA256)
 	if err != nil {
 		return err
 	}
@@ -81,7 +82,7 @@ func (r *rekeying) use(m *node.Node) error {
 	if err != nil {
 		return err
 	}
-	plain, err := aes.DecryptContext(ctx, r.ciphertext, nil)
+	plain, err := m.Decrypt(ctx, aes.Name(), r.ciphertext, nil)
 	if err == nil && (string(plain) != "from before" || !ecdsa.VerifyASN1(r.public.(*ecdsa.PublicKey), clustertest.Digest[:], signature)) {
 		return errors.New("the keys are other ones")
 	}

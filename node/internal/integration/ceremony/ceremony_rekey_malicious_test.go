@@ -33,7 +33,7 @@ func TestWhoGetsAFormerShare(t *testing.T) {
 				t.Errorf("%s gets %d bytes and %v, want %q", m.Name, len(sealed), err, refusal)
 			}
 		}
-		rewrap, err := writer.OpenRewrap(t.Context(), writer.ID(), checker.ID(), node.CeremonyOptions{})
+		rewrap, err := clustertest.CeremoniesOf(writer.Node).OpenRewrap(t.Context(), writer.ID(), checker.ID(), node.CeremonyOptions{})
 		clustertest.Must(t, err)
 		asks(writer, rewrap.ID, "approv")
 		clustertest.PauseAt(writer, "gathered")
@@ -104,11 +104,11 @@ func TestAHolderThatHasNotCheckedTheRetire(t *testing.T) {
 		})
 		r.Done(id)
 		virtualtime.Sleep(time.Minute)
-		if _, err := m.OpenRekey(t.Context(), node.CeremonyOptions{}); !hasFirstShare(m) || err == nil ||
+		if _, err := clustertest.CeremoniesOf(m.Node).OpenRekey(t.Context(), node.CeremonyOptions{}); !hasFirstShare(m) || err == nil ||
 			!strings.Contains(hints.Explain(err), "retire again") {
 			t.Fatalf("its shares: %v; another rekey: %v", clustertest.FileNames(m.Config.Memory, "shares/"), err)
 		}
-		again, err := m.OpenRetire(t.Context(), r.first, node.CeremonyOptions{})
+		again, err := clustertest.CeremoniesOf(m.Node).OpenRetire(t.Context(), r.first, node.CeremonyOptions{})
 		clustertest.Must(t, err)
 		r.Approve(again.ID, len(r.Operators))
 		r.Eventually("it erases the share", func() bool { return !hasFirstShare(m) })

@@ -35,9 +35,9 @@ func startWithoutSpare(t *testing.T, n int) *rekeying {
 	}
 	r.keysWork()
 	virtualtime.Sleep(15 * time.Second)
-	r.stepWith(r.Leader().OpenRekey, node.CeremonyOptions{AcceptOutage: n == 1})
+	r.stepWith(clustertest.CeremoniesOf(r.Leader().Node).OpenRekey, node.CeremonyOptions{AcceptOutage: n == 1})
 	r.stepWith(func(ctx context.Context, options node.CeremonyOptions) (*node.CeremonyInfo, error) {
-		return r.Leader().OpenRewrap(ctx, dkek.NodeID{}, dkek.NodeID{}, options)
+		return clustertest.CeremoniesOf(r.Leader().Node).OpenRewrap(ctx, dkek.NodeID{}, dkek.NodeID{}, options)
 	}, node.CeremonyOptions{})
 	return r
 }
@@ -58,7 +58,7 @@ func TestASoleCardIsErasedAndRetiredOnlyAfterATestInMemory(t *testing.T) {
 			t.Fatalf("the card was erased, although a key does not come back: %s", row.Detail)
 		}
 		scratch.NewMemoryDevice = works
-		r.stepWith(m.OpenProvision, accepted)
+		r.stepWith(clustertest.CeremoniesOf(m.Node).OpenProvision, accepted)
 		r.Eventually("the retirement is due", func() bool { return clustertest.RekeyStatus(r.Cluster).Step == api.RekeyRetire })
 
 		scratch.NewMemoryDevice = func() hsm.Device { return withoutAESKeys{works()} }
@@ -85,7 +85,7 @@ func TestTheLastCardIsKeptIfAReloadedOneRejectsAKey(t *testing.T) {
 		first.Start()
 		virtualtime.Sleep(15 * time.Second)
 		waiting := clustertest.OpenProvision(t, last, node.CeremonyOptions{AcceptOutage: true})
-		r.stepWith(first.OpenProvision, node.CeremonyOptions{})
+		r.stepWith(clustertest.CeremoniesOf(first.Node).OpenProvision, node.CeremonyOptions{})
 		virtualtime.Sleep(15 * time.Second)
 
 		r.Approve(waiting, 1)
@@ -94,7 +94,7 @@ func TestTheLastCardIsKeptIfAReloadedOneRejectsAKey(t *testing.T) {
 			t.Fatal("the last card that has the key was erased")
 		}
 		clustertest.Deny(t, r.Cluster, waiting)
-		_, err := last.OpenProvision(t.Context(), node.CeremonyOptions{AcceptOutage: true})
+		_, err := clustertest.CeremoniesOf(last.Node).OpenProvision(t.Context(), node.CeremonyOptions{AcceptOutage: true})
 		wantText(t, clustertest.WithHint(err), "last working device for 1 key version", "--accept-loss")
 		r.keysWork()
 	})

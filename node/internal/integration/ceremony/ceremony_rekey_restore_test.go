@@ -91,14 +91,14 @@ func TestAdoptionDuringARekey(t *testing.T) {
 		r.keysWork()
 		clustertest.RekeyUpTo(r.Cluster, api.RekeyRefill)
 		for name, m := range map[string]*nodetest.Member{"later": r.Members[0], "earlier": r.Members[2]} {
-			operator, err := m.CallerOf(r.Operators[0].Public().Fingerprint())
+			operator, err := clustertest.CallerOf(m.Node, r.Operators[0].Public().Fingerprint())
 			clustertest.Must(t, err)
 			aside := clustertest.ObjectSummary(m.Node).Quarantined
 			for _, object := range aside {
 				if object.Label == name+"@1" {
-					_, err = m.AdoptAside(t.Context(), operator, object.Slot, name)
+					_, err = clustertest.KeysOf(m.Node).Adopt(t.Context(), operator, object.Slot, name)
 					clustertest.Must(t, err)
-					clustertest.Must(t, m.EnableKey(t.Context(), name))
+					clustertest.Must(t, clustertest.ErrOf(m.Client().KeyEnable(t.Context(), api.KeyRequest{Key: name})))
 				}
 			}
 		}
@@ -207,7 +207,8 @@ func TestAFormerShareIsLost(t *testing.T) {
 		if status, _ := clustertest.StatusOn(r.Cluster, m, api.TopicRekey); status.Restore.Possible {
 			t.Errorf("%+v", status.Restore)
 		}
-		if _, err := m.OpenProvision(t.Context(), node.CeremonyOptions{}); err == nil || !strings.Contains(clustertest.WithHint(err), "--new-dkek") {
+		if _, err := clustertest.CeremoniesOf(m.Node).OpenProvision(t.Context(), node.CeremonyOptions{}); err == nil ||
+			!strings.Contains(clustertest.WithHint(err), "--new-dkek") {
 			t.Errorf("a blank device: %v", err)
 		}
 		r.CrashAll()

@@ -58,7 +58,7 @@ func TestRekeyUnderLoad(t *testing.T) {
 					}
 				}
 				r.Create(r.Leader(), "after", hsm.ECDSAP256)
-				older, err := r.Leader().ListKeys(t.Context(), node.KeyFilter{Older: true})
+				older, err := r.Leader().Client().KeyList(t.Context(), api.KeyListQuery{Older: true})
 				if err != nil || len(older.Keys) < 7 || older.Keys[0].Name != "aes" || !older.Keys[0].Versions[0].Older {
 					t.Errorf("older than the DKEK: %+v, %v", older.Keys, err)
 				}
@@ -181,16 +181,16 @@ func TestWhatWaitsForTheRewrap(t *testing.T) {
 			}
 		}
 		for _, target := range r.Members[1:] {
-			_, err := m.OpenProvision(ctx, node.CeremonyOptions{Node: target.ID(), NewDKEK: true})
+			_, err := clustertest.CeremoniesOf(m.Node).OpenProvision(ctx, node.CeremonyOptions{Node: target.ID(), NewDKEK: true})
 			refused("keeps its DKEK until the keys are rewrapped", nil, err)
 		}
 		_, err := clustertest.Dial(r.Cluster, r.Operators[0], m).Do(ctx, api.DeviceWipe, clustertest.WipeRequest(t, r.Operators[0], m), &api.Ack{})
 		refused("keeps its DKEK until the keys are rewrapped", nil, err)
-		_, err = m.OpenRetire(ctx, r.first, node.CeremonyOptions{})
+		_, err = clustertest.CeremoniesOf(m.Node).OpenRetire(ctx, r.first, node.CeremonyOptions{})
 		refused("not rewrapped yet", nil, err)
-		_, err = m.OpenRekey(ctx, node.CeremonyOptions{})
+		_, err = clustertest.CeremoniesOf(m.Node).OpenRekey(ctx, node.CeremonyOptions{})
 		refused("not retired yet", nil, err)
-		_, err = m.OpenDrill(ctx, node.CeremonyOptions{})
+		_, err = clustertest.CeremoniesOf(m.Node).OpenDrill(ctx, node.CeremonyOptions{})
 		refused("cannot run a drill until", nil, err)
 		if _, err = m.CreateKey(ctx, node.KeySpec{Name: "new", Type: hsm.ECDSAP256}); !errors.Is(err, node.ErrRekey) {
 			t.Errorf("a new key: %v", err)
@@ -251,7 +251,7 @@ func TestSwappedBlobsAreNotPinned(t *testing.T) {
 		r := startRekeying(t, 3, nodetest.Options{})
 		writer := r.Members[0]
 		r.Create(writer, "ruled", hsm.ECDSAP256)
-		opened, err := writer.OpenKeyRule(t.Context(), "ruled", 1, nil, node.CeremonyOptions{})
+		opened, err := clustertest.OpenKeyRule(t.Context(), writer.Node, "ruled", 1, nil, node.CeremonyOptions{})
 		clustertest.Must(t, err)
 		r.Approve(opened.ID, 1)
 		clustertest.RekeyUpTo(r.Cluster, api.RekeyRewrap)
@@ -337,11 +337,11 @@ func TestAKeyThatSoftwareDoesNotSupport(t *testing.T) {
 				return // there, the only device for a key is never erased
 			}
 			accepted := node.CeremonyOptions{AcceptOutage: true}
-			r.stepWith(r.Leader().OpenRekey, accepted)
+			r.stepWith(clustertest.CeremoniesOf(r.Leader().Node).OpenRekey, accepted)
 			clustertest.RekeyUpTo(r.Cluster, api.RekeyRefill)
 			if before {
 				clustertest.RekeyStep(r.Cluster)
-				r.stepWith(card.OpenProvision, accepted)
+				r.stepWith(clustertest.CeremoniesOf(card.Node).OpenProvision, accepted)
 				virtualtime.Sleep(time.Minute) // the retire is refused until the card has loaded the key, and reported that
 				clustertest.RekeyUpTo(r.Cluster, api.RekeyDone)
 			} else if row := clustertest.AwaitEnd(r.Cluster, clustertest.OpenRekeyStep(r.Cluster)); !strings.Contains(row.Detail, "odd@1") {
@@ -380,11 +380,11 @@ func TestWhatBlocksARekey(t *testing.T) {
 				r := startRekeying(t, 3, c.options)
 				c.cause(r)
 				virtualtime.Sleep(time.Minute)
-				check, err := r.Members[0].CheckRekey(t.Context(), dkek.NodeID{}, dkek.NodeID{})
+				check, err := clustertest.CeremoniesOf(r.Members[0].Node).CheckRekey(t.Context(), dkek.NodeID{}, dkek.NodeID{})
 				if err != nil || !strings.Contains(strings.Join(check.Obstacles, "\n"), want) {
 					t.Errorf("%q, %v", check.Obstacles, err)
 				}
-				if _, err := r.Members[0].OpenRekey(t.Context(), node.CeremonyOptions{}); err == nil {
+				if _, err := clustertest.CeremoniesOf(r.Members[0].Node).OpenRekey(t.Context(), node.CeremonyOptions{}); err == nil {
 					t.Error("it is opened")
 				}
 			})

@@ -44,7 +44,7 @@ func TestAnEarlierProofProvesNothing(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := key.SignContext(t.Context(), clustertest.Digest[:], clustertest.SignerOpts(key)); err == nil {
+		if _, err := key.WithContext(t.Context()).Sign(nil, clustertest.Digest[:], clustertest.SignerOpts(key)); err == nil {
 			t.Error("a key whose proof was an earlier one is used")
 		}
 	})
@@ -89,7 +89,7 @@ func TestDestroyedExcept(t *testing.T) {
 		clustertest.WantCode(t, except(operator, away.Name), api.CodeNotFound) // it has not been deleted yet
 		away.Crash()
 		late.Crash()
-		if err := at.DeleteKey(t.Context(), "db/k", time.Millisecond); err != nil {
+		if err := clustertest.DeleteAfter(t.Context(), at.Node, "db/k", time.Millisecond); err != nil {
 			t.Fatal(err)
 		}
 		row, _ := at.View().Key("db/k")
@@ -155,7 +155,7 @@ func TestSecondSuccessor(t *testing.T) {
 			return err == nil && first != fsm.CeremonyID{} && closed(c.Leader(), first)
 		})
 		c.Eventually("its holder knows", func() bool { return closed(holder, first) })
-		opened, err := target.OpenDrill(t.Context(), node.CeremonyOptions{})
+		opened, err := clustertest.CeremoniesOf(target.Node).OpenDrill(t.Context(), node.CeremonyOptions{})
 		if err != nil {
 			t.Fatal(err)
 		}

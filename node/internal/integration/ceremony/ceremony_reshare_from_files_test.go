@@ -17,6 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/internal/ceremony"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -56,9 +57,9 @@ func loseShares(c *nodetest.Cluster, members ...*nodetest.Member) {
 	})
 }
 
-func openReshareFrom(t *testing.T, m *nodetest.Member, parts ...node.ImportPart) fsm.CeremonyID {
+func openReshareFrom(t *testing.T, m *nodetest.Member, parts ...ceremony.ImportPart) fsm.CeremonyID {
 	t.Helper()
-	opened, err := m.OpenReshareFrom(t.Context(), parts, node.CeremonyOptions{Reason: "the shares are lost"})
+	opened, err := clustertest.CeremoniesOf(m.Node).OpenReshareFromFiles(t.Context(), parts, node.CeremonyOptions{Reason: "the shares are lost"})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -82,7 +83,8 @@ func TestReshareFromFiles(t *testing.T) {
 		clustertest.BlankDevice(c, target)
 		stuck := clustertest.OpenProvision(t, c.Leader(), node.CeremonyOptions{Node: target.ID()})
 		loseShares(c, a, b)
-		if _, err := c.Leader().OpenReshare(t.Context(), node.CeremonyOptions{}); err == nil || !strings.Contains(err.Error(), "cluster change --escrow") {
+		if _, err := clustertest.CeremoniesOf(c.Leader().Node).OpenReshare(t.Context(), node.CeremonyOptions{}); err == nil ||
+			!strings.Contains(err.Error(), "cluster change --escrow") {
 			t.Errorf("a reshare of one share: %v", err)
 		}
 		c.Approve(stuck, 2)
@@ -92,7 +94,7 @@ func TestReshareFromFiles(t *testing.T) {
 		})
 
 		id := openReshareFrom(t, c.Follower(), clustertest.ImportPart(a, 1), clustertest.ImportPart(target, 1))
-		if _, err := a.EnterShares(t.Context(), shares[:1]); !errors.Is(err, fsm.WrongState) {
+		if _, err := clustertest.CeremoniesOf(a.Node).EnterShares(t.Context(), shares[:1]); !errors.Is(err, fsm.WrongState) {
 			t.Errorf("entered before it was approved: %v", err)
 		}
 		c.Approve(id, 2)
@@ -136,7 +138,7 @@ func TestReshareFromOtherFiles(t *testing.T) {
 		id := openReshareFrom(t, c.Leader(), clustertest.ImportPart(a, 2))
 		c.Approve(id, 1)
 		c.Eventually("it is told at once", func() bool {
-			_, err := a.EnterShares(t.Context(), []*dkek.Secret{shares[0], secret.Random(dkek.Size)})
+			_, err := clustertest.CeremoniesOf(a.Node).EnterShares(t.Context(), []*dkek.Secret{shares[0], secret.Random(dkek.Size)})
 			if err != nil && !errors.Is(err, fsm.WrongState) && (!errors.Is(err, fsm.Conflict) || !strings.Contains(err.Error(), before.KCV.String())) {
 				t.Fatalf("another DKEK at one node: %v", err)
 			}
@@ -262,8 +264,8 @@ func TestADealerThatReceivesNothingIsRestarted(t *testing.T) {
 		for _, m := range clustertest.Others(c, dealer) {
 			holders = append(holders, m.ID())
 		}
-		opened, err := opener.OpenReshareFrom(t.Context(), []node.ImportPart{clustertest.ImportPart(dealer, 1), clustertest.ImportPart(opener, len(shares)-1)},
-			node.CeremonyOptions{Holders: holders, Expires: time.Hour})
+		opened, err := clustertest.CeremoniesOf(opener.Node).OpenReshareFromFiles(t.Context(), []ceremony.ImportPart{clustertest.ImportPart(dealer, 1),
+			clustertest.ImportPart(opener, len(shares)-1)}, node.CeremonyOptions{Holders: holders, Expires: time.Hour})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -307,7 +309,7 @@ func TestReshareFromFilesWithoutADeviceForIt(t *testing.T) {
 		}
 		staged, _ := c.Leader().View().Sharing(2, 1)
 		for _, m := range c.Members {
-			opened, err := c.Leader().OpenDrill(t.Context(), node.CeremonyOptions{Node: m.ID(), Sharing: staged.Ref()})
+			opened, err := clustertest.CeremoniesOf(c.Leader().Node).OpenDrill(t.Context(), node.CeremonyOptions{Node: m.ID(), Sharing: staged.Ref()})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -434,10 +436,10 @@ func TestReshareFromFilesWithoutTheHostsServers(t *testing.T) {
 		}
 		virtualtime.Sleep(2 * time.Minute)
 		remaining := node.CeremonyOptions{Holders: []dkek.NodeID{last.ID()}}
-		if _, err := last.OpenReshare(t.Context(), remaining); err == nil || last.View().Count(fsm.TableMembers) != 3 {
+		if _, err := clustertest.CeremoniesOf(last.Node).OpenReshare(t.Context(), remaining); err == nil || last.View().Count(fsm.TableMembers) != 3 {
 			t.Fatalf("a reshare without files: %v, with %d members", err, last.View().Count(fsm.TableMembers))
 		}
-		opened, err := last.OpenReshareFrom(t.Context(), []node.ImportPart{clustertest.ImportPart(last, 2)}, remaining)
+		opened, err := clustertest.CeremoniesOf(last.Node).OpenReshareFromFiles(t.Context(), []ceremony.ImportPart{clustertest.ImportPart(last, 2)}, remaining)
 		clustertest.Must(t, err)
 		c.Approve(opened.ID, 1)
 		clustertest.EnterShares(c, last, shares...)

@@ -31,7 +31,7 @@ func TestABusyScratchDeviceMeansTryAgain(t *testing.T) {
 		clustertest.Must(t, err)
 		virtualtime.Sleep(time.Second)
 		for _, open := range []func(context.Context, node.CeremonyOptions) (*node.CeremonyInfo, error){
-			m.OpenReshare, r.Members[1].OpenReshare, m.OpenRekey,
+			clustertest.CeremoniesOf(m.Node).OpenReshare, clustertest.CeremoniesOf(r.Members[1].Node).OpenReshare, clustertest.CeremoniesOf(m.Node).OpenRekey,
 		} {
 			_, err := open(t.Context(), node.CeremonyOptions{})
 			if refused, ok := errors.AsType[*fsm.Error](err); !ok || refused.Code != fsm.WrongState {

@@ -80,7 +80,7 @@ func TestNoHostOfAHardwareDeviceHasTheDKEK(t *testing.T) {
 			wrapScratch(m.Node, func(d hsm.Device) hsm.Device { inHost++; return d })
 		}
 		clustertest.MakeKey(t, c.Leader(), "k")
-		if _, err := c.Leader().OpenDrill(t.Context(), node.CeremonyOptions{}); err == nil ||
+		if _, err := clustertest.CeremoniesOf(c.Leader().Node).OpenDrill(t.Context(), node.CeremonyOptions{}); err == nil ||
 			!strings.Contains(err.Error(), c.Leader().Name+" has no scratch device") {
 			t.Errorf("a drill without a scratch device: %v", err)
 		}
@@ -106,7 +106,8 @@ func TestNoHostOfAHardwareDeviceHasTheDKEK(t *testing.T) {
 			m.Config.OpenScratch = card.open
 			m.Start()
 			wrapScratch(m.Node, func(d hsm.Device) hsm.Device { inHost++; return d })
-			opened, err := c.Leader().OpenDrill(t.Context(), node.CeremonyOptions{Node: m.ID(), Sample: 1, Sharing: staged.Ref()})
+			opened, err := clustertest.CeremoniesOf(c.Leader().Node).OpenDrill(t.Context(),
+				node.CeremonyOptions{Node: m.ID(), Sample: 1, Sharing: staged.Ref()})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -281,7 +282,7 @@ func TestNoShareForAnotherScratchDevice(t *testing.T) {
 			t.Errorf("with a PIN that is too short: %v", err)
 		}
 		pin.set("731945")
-		opened, err := c.Leader().OpenDrill(t.Context(), node.CeremonyOptions{Node: m.ID()})
+		opened, err := clustertest.CeremoniesOf(c.Leader().Node).OpenDrill(t.Context(), node.CeremonyOptions{Node: m.ID()})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -366,7 +367,7 @@ func TestScratchDeviceOfANodeThatCannotAsk(t *testing.T) {
 		}
 		c.Network.Partition(m.Host, leader.Host)
 		virtualtime.Sleep(100 * time.Millisecond)
-		_, err := opener.OpenDrill(t.Context(), node.CeremonyOptions{Node: m.ID()})
+		_, err := clustertest.CeremoniesOf(opener.Node).OpenDrill(t.Context(), node.CeremonyOptions{Node: m.ID()})
 		if err == nil || strings.Contains(err.Error(), "has no scratch device") {
 			t.Errorf("cut off from the leader: %v", err)
 		}

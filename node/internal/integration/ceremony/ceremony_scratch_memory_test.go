@@ -62,7 +62,7 @@ func TestADrillInMemoryProvesWaitingShares(t *testing.T) {
 
 		useMemory(t, card)
 		staged, _ := c.Leader().View().Sharing(2, 1)
-		opened, err := c.Leader().OpenDrill(t.Context(), node.CeremonyOptions{Node: card.ID(), Sharing: staged.Ref()})
+		opened, err := clustertest.CeremoniesOf(c.Leader().Node).OpenDrill(t.Context(), node.CeremonyOptions{Node: card.ID(), Sharing: staged.Ref()})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -87,7 +87,7 @@ func TestMemoryRequiresAKeyAfterShareFiles(t *testing.T) {
 				shares := exported(t, c)
 				makeUp(t, c.Follower(), 3, damaged)
 				if want == fsm.OutcomeFailed {
-					if err := c.Leader().DeleteKey(t.Context(), "model", time.Millisecond); err != nil {
+					if err := clustertest.DeleteAfter(t.Context(), c.Leader().Node, "model", time.Millisecond); err != nil {
 						t.Fatal(err)
 					}
 					virtualtime.Sleep(time.Minute)

@@ -45,14 +45,14 @@ func TestAReshareDuringARequestCausesNoFalseAlarm(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		_, m := reshareAt(t, "viewed")
-		check, err := m.CheckRekey(t.Context(), dkek.NodeID{}, dkek.NodeID{})
+		check, err := clustertest.CeremoniesOf(m.Node).CheckRekey(t.Context(), dkek.NodeID{}, dkek.NodeID{})
 		if err != nil || len(check.Obstacles) > 0 {
 			t.Errorf("the check of a rekey: %q, %v", check.Obstacles, err)
 		}
 	})
 	synctest.Test(t, func(t *testing.T) {
 		_, m := reshareAt(t, "viewed")
-		if _, err := m.OpenReshare(t.Context(), node.CeremonyOptions{}); err != nil {
+		if _, err := clustertest.CeremoniesOf(m.Node).OpenReshare(t.Context(), node.CeremonyOptions{}); err != nil {
 			t.Errorf("another reshare: %v", err)
 		}
 	})
@@ -68,16 +68,16 @@ func TestARefusalNamesTheReshareThatSupersededItsSource(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		_, m := reshareAt(t, "prepared")
-		_, err := m.OpenDrill(t.Context(), node.CeremonyOptions{})
+		_, err := clustertest.CeremoniesOf(m.Node).OpenDrill(t.Context(), node.CeremonyOptions{})
 		if !errors.Is(err, fsm.Conflict) || !strings.Contains(err.Error(), "replaced in the meantime: open the ceremony again") {
 			t.Errorf("the first request: %v", err)
 		}
-		_, err = m.OpenDrill(t.Context(), node.CeremonyOptions{})
+		_, err = clustertest.CeremoniesOf(m.Node).OpenDrill(t.Context(), node.CeremonyOptions{})
 		clustertest.Must(t, err)
 	})
 	synctest.Test(t, func(t *testing.T) {
 		_, m := reshareAt(t, "prepared")
-		_, err := m.OpenDrill(t.Context(), node.CeremonyOptions{Expires: time.Millisecond})
+		_, err := clustertest.CeremoniesOf(m.Node).OpenDrill(t.Context(), node.CeremonyOptions{Expires: time.Millisecond})
 		if !errors.Is(err, fsm.Expired) || strings.Contains(err.Error(), "open the ceremony again") {
 			t.Errorf("a refusal with another cause: %v", err)
 		}

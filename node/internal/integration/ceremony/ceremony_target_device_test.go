@@ -76,7 +76,7 @@ func TestAnotherDeviceThanApprovedIsNotFilled(t *testing.T) {
 		device := &swapped{Device: m.Config.Device.Device}
 		m.Config.Device.Device = device
 		m.Start()
-		opened, err := m.OpenProvision(t.Context(), node.CeremonyOptions{})
+		opened, err := clustertest.CeremoniesOf(m.Node).OpenProvision(t.Context(), node.CeremonyOptions{})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -272,7 +272,7 @@ func startGiven(t *testing.T, blank bool) (c *nodetest.Cluster, m *nodetest.Memb
 	m.Config.Device = hsm.Token{Device: hsm.RefuseDefaultPINs(m.Device), PIN: pin.fetch, SOPIN: soPIN.fetch}
 	m.Start()
 	var wrong *hsm.PINError
-	if err := m.UnblockPIN(t.Context(), clustertest.SecretOf("5555555555555555"), nil); !errors.As(err, &wrong) {
+	if err := clustertest.DeviceOf(m.Node).UnblockPIN(t.Context(), clustertest.SecretOf("5555555555555555"), nil); !errors.As(err, &wrong) {
 		t.Fatal(err)
 	}
 	return c, m, pin, soPIN
@@ -299,7 +299,7 @@ func TestNoShareForADeviceWithoutItsPINs(t *testing.T) {
 			return c.Leader().OpenCreate(c.T.Context(), node.CeremonyOptions{})
 		},
 		"replace": func(c *nodetest.Cluster, m *nodetest.Member) (*node.CeremonyInfo, error) {
-			return c.Leader().OpenProvision(c.T.Context(), node.CeremonyOptions{Node: m.ID()})
+			return clustertest.CeremoniesOf(c.Leader().Node).OpenProvision(c.T.Context(), node.CeremonyOptions{Node: m.ID()})
 		},
 	} {
 		t.Run(kind, func(t *testing.T) {
@@ -365,12 +365,12 @@ func TestAnEnteredSOPINIsForOneProvision(t *testing.T) {
 		m.Config.Device.SOPIN = nil
 		m.Start()
 		replace := func() (*node.CeremonyInfo, error) {
-			return c.Leader().OpenProvision(t.Context(), node.CeremonyOptions{Node: m.ID()})
+			return clustertest.CeremoniesOf(c.Leader().Node).OpenProvision(t.Context(), node.CeremonyOptions{Node: m.ID()})
 		}
 		if _, err := replace(); err == nil || !strings.Contains(err.Error(), "nodectl device enter so-pin") {
 			t.Errorf("without one: %v", err)
 		}
-		if err := m.EnterSOPIN(clustertest.SecretOf(nodetest.SOPIN)); err != nil {
+		if err := clustertest.DeviceOf(m.Node).EnterSOPIN(clustertest.SecretOf(nodetest.SOPIN)); err != nil {
 			t.Fatal(err)
 		}
 		opened, err := replace()
@@ -379,7 +379,7 @@ func TestAnEnteredSOPINIsForOneProvision(t *testing.T) {
 		}
 		c.Approve(opened.ID, 1)
 		c.Done(opened.ID)
-		if err := m.UnblockPIN(t.Context(), nil, nil); err == nil {
+		if err := clustertest.DeviceOf(m.Node).UnblockPIN(t.Context(), nil, nil); err == nil {
 			t.Error("the node still has the SO-PIN")
 		}
 	})
@@ -391,10 +391,10 @@ func TestTheSOPINOfTheManualsIsNotTaken(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		_, m, _, _ := startGiven(t, true)
-		if err := m.EnterSOPIN(clustertest.SecretOf("3537363231383830")); !errors.Is(err, hsm.ErrDefaultPIN) {
+		if err := clustertest.DeviceOf(m.Node).EnterSOPIN(clustertest.SecretOf("3537363231383830")); !errors.Is(err, hsm.ErrDefaultPIN) {
 			t.Errorf("entered: %v", err)
 		}
-		if err := m.EnterSOPIN(clustertest.SecretOf(clustertest.CustomSOPIN)); err != nil {
+		if err := clustertest.DeviceOf(m.Node).EnterSOPIN(clustertest.SecretOf(clustertest.CustomSOPIN)); err != nil {
 			t.Error(err)
 		}
 	})

@@ -30,10 +30,11 @@ func TestAReshareKeepsARaisedThreshold(t *testing.T) {
 
 		wantThreshold(node.CeremonyOptions{Threshold: 4}, 4)
 		wantThreshold(node.CeremonyOptions{}, 4)
-		if _, err := c.Leader().OpenReshare(t.Context(), node.CeremonyOptions{Holders: three}); !errors.Is(err, fsm.BadRequest) {
+		if _, err := clustertest.CeremoniesOf(c.Leader().Node).OpenReshare(t.Context(), node.CeremonyOptions{Holders: three}); !errors.Is(err, fsm.BadRequest) {
 			t.Errorf("a reshare to fewer holders than the raised threshold: %v", err)
 		}
-		if _, err := c.Leader().OpenReshare(t.Context(), node.CeremonyOptions{Holders: three[:1]}); !errors.Is(err, fsm.BadRequest) {
+		if _, err := clustertest.CeremoniesOf(c.Leader().Node).OpenReshare(t.Context(), node.CeremonyOptions{Holders: three[:1]}); !errors.Is(err,
+			fsm.BadRequest) {
 			t.Errorf("a reshare to one holder, who would have the whole DKEK: %v", err)
 		}
 		wantThreshold(node.CeremonyOptions{Threshold: 3}, 3)
@@ -57,7 +58,7 @@ func TestAReshareDoesNotWidenTheHoldersUnasked(t *testing.T) {
 		}
 		clustertest.Reshare(t, c, node.CeremonyOptions{Holders: all[:3]})
 		clustertest.AwaitProven(t, c, 3)
-		_, err := c.Leader().OpenReshare(t.Context(), node.CeremonyOptions{})
+		_, err := clustertest.CeremoniesOf(c.Leader().Node).OpenReshare(t.Context(), node.CeremonyOptions{})
 		if !errors.Is(err, &api.Error{Code: api.CodeBadRequest}) {
 			t.Fatalf("a reshare without holders: %v", err)
 		}

@@ -36,15 +36,15 @@ func TestUnchangedSettingsVoidNoRequest(t *testing.T) {
 			c.Done(info.ID)
 		}
 		clustertest.MakeKey(t, m, "plain")
-		unchanged(m.OpenKeyRule(ctx, "plain", 0, nil, ifChanged))
-		succeeds(opens(m.OpenKeyRule(ctx, "k", 1, nil, ifChanged)))
-		waiting := opens(m.OpenKeyRule(ctx, "k", 1, []string{c.Operators[0].Name}, ifChanged))
+		unchanged(clustertest.OpenKeyRule(ctx, m.Node, "plain", 0, nil, ifChanged))
+		succeeds(opens(clustertest.OpenKeyRule(ctx, m.Node, "k", 1, nil, ifChanged)))
+		waiting := opens(clustertest.OpenKeyRule(ctx, m.Node, "k", 1, []string{c.Operators[0].Name}, ifChanged))
 
 		same := fsm.Proposal{Operators: []fsm.Operator{c.Operators[0].Public(), c.Operators[1].Public()}, Approvals: 1}
-		unchanged(m.OpenGovern(ctx, same, ifChanged))
+		unchanged(clustertest.CeremoniesOf(m.Node).OpenOperatorChange(ctx, same, ifChanged))
 		slices.Reverse(same.Operators)
-		unchanged(m.OpenGovern(ctx, same, ifChanged))
-		unchanged(m.OpenKeyRule(ctx, "k", 1, []string{c.Operators[1].Name, c.Operators[0].Name}, ifChanged))
+		unchanged(clustertest.CeremoniesOf(m.Node).OpenOperatorChange(ctx, same, ifChanged))
+		unchanged(clustertest.OpenKeyRule(ctx, m.Node, "k", 1, []string{c.Operators[1].Name, c.Operators[0].Name}, ifChanged))
 		policy := clustertest.Decode[api.Policy](t, b.Get(m, "/v1/policy"))
 		govern := api.GovernRequest{Number: 1, Policy: &policy, IfChanged: true}
 		clustertest.WantCode(t, b.Post(m, "/v1/operators/govern", govern), api.CodeUnchanged)
@@ -53,12 +53,12 @@ func TestUnchangedSettingsVoidNoRequest(t *testing.T) {
 		succeeds(waiting)
 
 		// Without IfChanged there is a ceremony, whose approvers are warned.
-		renewal := opens(m.OpenGovern(ctx, same, node.CeremonyOptions{}))
+		renewal := opens(clustertest.CeremoniesOf(m.Node).OpenOperatorChange(ctx, same, node.CeremonyOptions{}))
 		if len(renewal.Warnings) != 1 || len(waiting.Warnings) != 0 {
 			t.Errorf("warnings without a change: %q; with one: %q", renewal.Warnings, waiting.Warnings)
 		}
 		succeeds(renewal)
 		same.Policy.StaleFor = -1
-		succeeds(opens(m.OpenGovern(ctx, same, ifChanged)))
+		succeeds(opens(clustertest.CeremoniesOf(m.Node).OpenOperatorChange(ctx, same, ifChanged)))
 	})
 }

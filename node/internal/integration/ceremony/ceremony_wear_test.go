@@ -88,7 +88,7 @@ func TestADrillThatWaitsForAHolderSparesTheScratchDevice(t *testing.T) {
 		giveScratch(m, scratch)
 		m.Restart()
 
-		opened, err := c.Leader().OpenDrill(t.Context(), node.CeremonyOptions{Node: m.ID(), Sharing: staged.Ref()})
+		opened, err := clustertest.CeremoniesOf(c.Leader().Node).OpenDrill(t.Context(), node.CeremonyOptions{Node: m.ID(), Sharing: staged.Ref()})
 		clustertest.Must(t, err)
 		last.Crash()
 		c.Approve(opened.ID, 1)

@@ -124,7 +124,7 @@ func (f *fixture) deny(c *fsm.Ceremony) {
 
 func (f *fixture) byHand(m *nodetest.Member) fsm.CeremonyID {
 	f.t.Helper()
-	opened, err := m.OpenDrill(f.t.Context(), node.CeremonyOptions{})
+	opened, err := clustertest.CeremoniesOf(m.Node).OpenDrill(f.t.Context(), node.CeremonyOptions{})
 	if err != nil {
 		f.t.Fatal(err)
 	}
@@ -137,7 +137,7 @@ func (f *fixture) openGovern(expires time.Duration) *fsm.Ceremony {
 	f.t.Helper()
 	cluster, _ := f.Leader().View().Cluster()
 	proposal := fsm.Proposal{Operators: cluster.Operators.Operators, Approvals: 1, Policy: cluster.Policy}
-	opened, err := f.Leader().OpenGovern(f.t.Context(), proposal, node.CeremonyOptions{Expires: expires})
+	opened, err := clustertest.CeremoniesOf(f.Leader().Node).OpenOperatorChange(f.t.Context(), proposal, node.CeremonyOptions{Expires: expires})
 	if err != nil {
 		f.t.Fatal(err)
 	}
@@ -167,7 +167,7 @@ func TestDrillsFollowTheSchedule(t *testing.T) {
 			t.Errorf("%+v", s)
 		}
 		f.metrics(other, "drill_waiting 1\n", "drill_every_seconds 2.592e+06\n", `warnings{topic="drill_due"} 1`)
-		if _, err := other.OpenDrill(t.Context(), node.CeremonyOptions{Node: first.Opener}); !errors.Is(err, fsm.WrongState) ||
+		if _, err := clustertest.CeremoniesOf(other.Node).OpenDrill(t.Context(), node.CeremonyOptions{Node: first.Opener}); !errors.Is(err, fsm.WrongState) ||
 			!strings.Contains(clustertest.WithHint(err), approve) {
 			t.Errorf("a drill by hand at the same node: %v", err)
 		}

@@ -49,13 +49,13 @@ func withNewKeys(c *nodetest.Cluster, people ...string) (persons []fsm.EscrowPer
 func openTo(c *nodetest.Cluster, persons []fsm.EscrowPerson, written ...string) fsm.CeremonyID {
 	c.T.Helper()
 	m := c.Leader()
-	opened, err := m.OpenEscrow(c.T.Context(), persons, node.CeremonyOptions{Threshold: 2, Expires: time.Minute})
+	opened, err := clustertest.CeremoniesOf(m.Node).OpenEscrow(c.T.Context(), persons, node.CeremonyOptions{Threshold: 2, Expires: time.Minute})
 	clustertest.Must(c.T, err)
 	c.Approve(opened.ID, 1)
 	for _, name := range written {
 		c.Eventually("the file of "+name+" is written", func() bool {
-			file, err := m.EscrowFile(c.T.Context(), opened.ID, name)
-			return err == nil && m.EscrowWritten(c.T.Context(), opened.ID, name, sha256.Sum256(file)) == nil
+			file, err := clustertest.CeremoniesOf(m.Node).BuildEscrowFile(c.T.Context(), clustertest.Self(m.Node), opened.ID, name)
+			return err == nil && clustertest.CeremoniesOf(m.Node).RecordFileWritten(c.T.Context(), opened.ID, name, sha256.Sum256(file)) == nil
 		})
 	}
 	return opened.ID
@@ -105,7 +105,7 @@ func TestOnlyAWrittenEscrowCounts(t *testing.T) {
 
 		first := createEscrow(c)
 		shows(c, first)
-		reshare, err := c.Leader().OpenReshare(t.Context(), node.CeremonyOptions{})
+		reshare, err := clustertest.CeremoniesOf(c.Leader().Node).OpenReshare(t.Context(), node.CeremonyOptions{})
 		clustertest.Must(t, err)
 		c.Approve(reshare.ID, 1)
 		c.Done(reshare.ID)
@@ -185,7 +185,7 @@ func TestEscrowOutlastsItsCeremony(t *testing.T) {
 			ahead.Add(int64(10 * time.Second))
 			cluster, _ := first.View().Cluster()
 			proposal := fsm.Proposal{Operators: cluster.Operators.Operators, Approvals: 1, Policy: cluster.Policy}
-			opened, err := first.OpenGovern(t.Context(), proposal, node.CeremonyOptions{Expires: 5 * time.Second})
+			opened, err := clustertest.CeremoniesOf(first.Node).OpenOperatorChange(t.Context(), proposal, node.CeremonyOptions{Expires: 5 * time.Second})
 			clustertest.Must(t, err)
 			c.Approve(opened.ID, 1)
 		}

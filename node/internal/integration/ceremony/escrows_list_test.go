@@ -54,7 +54,8 @@ func TestAnUnfinishedEscrowIsListed(t *testing.T) {
 
 func setOperators(c *nodetest.Cluster, operators ...fsm.Operator) {
 	c.T.Helper()
-	opened, err := c.Leader().OpenGovern(c.T.Context(), fsm.Proposal{Operators: operators, Approvals: 1}, node.CeremonyOptions{})
+	opened, err := clustertest.CeremoniesOf(c.Leader().Node).OpenOperatorChange(c.T.Context(), fsm.Proposal{Operators: operators, Approvals: 1},
+		node.CeremonyOptions{})
 	clustertest.Must(c.T, err)
 	c.Approve(opened.ID, 1)
 	c.Done(opened.ID)

@@ -28,7 +28,7 @@ func TestMarkIsOnDiskBeforeADestroyedKeyIsDeleted(t *testing.T) {
 				t.Errorf("%s is deleted for entry %d, and the mark is at %d", name, stone.Index, mark)
 			}
 		})
-		if err := m.DeleteKey(t.Context(), name, time.Millisecond); err != nil {
+		if err := clustertest.DeleteAfter(t.Context(), m.Node, name, time.Millisecond); err != nil {
 			t.Fatal(err)
 		}
 		<-looked

@@ -89,7 +89,7 @@ func TestAttestationsOutliveTheirCard(t *testing.T) {
 		if len(m.View().Attestations(clustertest.FirstVersion(m, "k").Ref())) != 1 {
 			t.Error("the key is acknowledged before its statement is committed")
 		}
-		_, err := m.RotateKey(t.Context(), "k", fsm.RequestID{})
+		_, err := m.Client().KeyRotate(t.Context(), api.KeyRequest{Key: "k"})
 		clustertest.Must(t, err)
 		f.Create(m, "aes", hsm.AES256)
 		wantAbsent(c, "aes", "symmetric")
@@ -132,7 +132,7 @@ func TestAnAdoptedKeyGetsItsAttestationBack(t *testing.T) {
 		clustertest.LoseLogs(f.Cluster)
 		clustertest.RestoreAll(t, f.Cluster, f.Members, backup, operator.Restore{AcceptLoss: true})
 		virtualtime.Sleep(time.Minute)
-		_, err := other.AdoptAside(t.Context(), other.Self(), slot, "k")
+		_, err := clustertest.KeysOf(other.Node).Adopt(t.Context(), clustertest.Self(other.Node), slot, "k")
 		clustertest.Must(t, err)
 		virtualtime.Sleep(time.Second)
 		wantAttested(f.Cluster, "k")

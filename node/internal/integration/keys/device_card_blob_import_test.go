@@ -27,15 +27,15 @@ func TestExistingCards(t *testing.T) {
 				file, _ := f.KeyOfExistingCard(keyType) // in the first member's device, the card
 				name := m.Name + "/" + string(keyType)
 				spec := clustertest.ImportSpec(name, file)
-				spec.Usage = fsm.SupportedVerbs(keyType)
-				key, err := m.ImportKey(t.Context(), spec)
+				spec.Usage = supportedVerbs(keyType)
+				key, err := importKey(t.Context(), m, spec)
 				if err != nil {
 					t.Fatalf("%s: %v", name, err)
 				}
 				f.made = append(f.made, key)
 				id := f.OpenExport(m, name)
 				f.Approve(id, 1)
-				out, err := m.ExportKey(t.Context(), id)
+				out, err := m.Client().ExportKey(t.Context(), id.String())
 				if err != nil {
 					t.Fatalf("%s: %v", name, err)
 				}
@@ -57,18 +57,19 @@ func TestWhichAESKeyIsInABareBlob(t *testing.T) {
 		card, soft := f.Members[0], f.Members[1]
 		file, _ := f.KeyOfExistingCard(hsm.AES192)
 		bare := clustertest.ImportSpec("bare", clustertest.BlobOf(t, file))
-		for _, bare.Type = range []hsm.KeyType{hsm.AES256, hsm.AES192} {
-			if _, err := card.ImportKey(t.Context(), bare); !errors.Is(err, fsm.BadRequest) ||
+		for _, bare.Type = range []string{"aes-256", "aes-192"} {
+			if _, err := card.Client().ImportKey(t.Context(), bare); !errors.Is(err, fsm.BadRequest) ||
 				!strings.Contains(hints.ForError(err), "whose device can (node-1, node-2)") || !strings.Contains(hints.ForError(err), "--trust-type") {
 				t.Errorf("%s at the card: %v", bare.Type, err)
 			}
 		}
-		bare.Type = hsm.AES256
-		if _, err := soft.ImportKey(t.Context(), bare); !errors.Is(err, fsm.BadRequest) || !strings.Contains(err.Error(), "it holds a key of type aes-192") {
+		bare.Type = string(hsm.AES256)
+		if _, err := soft.Client().ImportKey(t.Context(), bare); !errors.Is(err, fsm.BadRequest) ||
+			!strings.Contains(err.Error(), "it holds a key of type aes-192") {
 			t.Errorf("under the wrong type: %v", err)
 		}
-		bare.Type = hsm.AES192
-		if _, err := soft.ImportKey(t.Context(), bare); err != nil {
+		bare.Type = string(hsm.AES192)
+		if _, err := soft.Client().ImportKey(t.Context(), bare); err != nil {
 			t.Error(err)
 		}
 		// This works even if those devices are gone and only their reports are left.
@@ -77,11 +78,11 @@ func TestWhichAESKeyIsInABareBlob(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := card.ImportKey(t.Context(), clustertest.ImportSpec("typed", typed)); err != nil {
+		if _, err := card.Client().ImportKey(t.Context(), clustertest.ImportSpec("typed", typed)); err != nil {
 			t.Errorf("in a file that says its type: %v", err)
 		}
 		short, _ := f.KeyOfExistingCard(hsm.AES128)
-		if _, err := card.ImportKey(t.Context(), clustertest.ImportSpec("short", clustertest.BlobOf(t, short))); err != nil {
+		if _, err := card.Client().ImportKey(t.Context(), clustertest.ImportSpec("short", clustertest.BlobOf(t, short))); err != nil {
 			t.Errorf("of 128 bits: %v", err)
 		}
 	})
@@ -89,8 +90,8 @@ func TestWhichAESKeyIsInABareBlob(t *testing.T) {
 		f := startMixed(t, 1, nodetest.Options{}, 0)
 		file, _ := f.KeyOfExistingCard(hsm.AES192)
 		bare := clustertest.ImportSpec("bare", clustertest.BlobOf(t, file))
-		bare.Type = hsm.AES192
-		if _, err := f.Members[0].ImportKey(t.Context(), bare); err != nil {
+		bare.Type = string(hsm.AES192)
+		if _, err := f.Members[0].Client().ImportKey(t.Context(), bare); err != nil {
 			t.Errorf("in a cluster with cards only: %v", err)
 		}
 	})

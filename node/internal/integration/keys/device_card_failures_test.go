@@ -26,7 +26,7 @@ import (
 func (f *mixedFixture) signedBy(m *nodetest.Member, name string) (*nodetest.Member, error) {
 	f.T.Helper()
 	f.Eventually(m.Name+" knows the key", func() bool { _, ok := m.View().Key(name); return ok })
-	used, err := m.UseKey(f.T.Context(), m.Self(), node.KeyUse{Key: name, Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256})
+	used, err := clustertest.Use(f.T.Context(), m.Node, keys.Operation{Key: name, Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256})
 	for _, by := range f.Members {
 		if err == nil && by.ID() == used.Node {
 			return by, nil
@@ -77,7 +77,7 @@ func TestACardsPINIsChangedElsewhere(t *testing.T) {
 		if sent.Load() != 1 {
 			t.Errorf("the old PIN was sent %d times", sent.Load())
 		}
-		if err := m.EnterPIN(t.Context(), clustertest.SecretOf(changed)); err != nil {
+		if err := clustertest.DeviceOf(m.Node).EnterPIN(t.Context(), clustertest.SecretOf(changed)); err != nil {
 			t.Fatal(err)
 		}
 		f.AwaitDevice(m)
@@ -105,7 +105,7 @@ func TestACardWithOneTryLeft(t *testing.T) {
 		if err := logIn(t.Context(), m.Node); !errors.Is(err, node.ErrLastTry) || sent.Load() != 0 {
 			t.Errorf("log in on the last try: %v, sent %d times", err, sent.Load())
 		}
-		if err := m.UnblockPIN(t.Context(), clustertest.SecretOf(nodetest.SOPIN), clustertest.SecretOf(nodetest.PIN)); err != nil {
+		if err := clustertest.DeviceOf(m.Node).UnblockPIN(t.Context(), clustertest.SecretOf(nodetest.SOPIN), clustertest.SecretOf(nodetest.PIN)); err != nil {
 			t.Fatal(err)
 		}
 		f.AwaitDevice(m)
@@ -298,7 +298,7 @@ func signature(t *testing.T, m *nodetest.Member, name string) []byte {
 	if err != nil {
 		t.Fatal(err)
 	}
-	signature, err := key.SignContext(t.Context(), clustertest.Digest[:], crypto.SHA256)
+	signature, err := key.WithContext(t.Context()).Sign(nil, clustertest.Digest[:], crypto.SHA256)
 	if err != nil {
 		t.Fatal(err)
 	}

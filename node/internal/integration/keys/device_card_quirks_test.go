@@ -119,7 +119,7 @@ func (f *quirkyFixture) usedWherePossible() {
 	for _, m := range f.Members {
 		f.Eventually(m.Name+" knows every key", func() bool { return m.View().Index() >= f.Leader().View().Index() })
 		for _, key := range f.made {
-			if m.Device.Capabilities().Supports(key.Type()) {
+			if m.Device.Capabilities().Supports(hsm.KeyType(key.Type())) {
 				f.used(m, key)
 			}
 		}
@@ -149,7 +149,7 @@ func (f *quirkyFixture) pulls(m *nodetest.Member) {
 	f.T.Helper()
 	f.cards[m].watch(func([]byte) ([]byte, error) { return nil, hsm.ErrGone })
 	for _, key := range f.made {
-		if key.Type().Symmetric() {
+		if hsm.KeyType(key.Type()).Symmetric() {
 			continue
 		}
 		if by, err := f.signedBy(m, key.Name()); err != nil || by == m {
@@ -174,7 +174,7 @@ func (f *quirkyFixture) drills(m *nodetest.Member) {
 	m.Start()
 	f.Leader()
 	f.AwaitDevice(m)
-	opened, err := f.Leader().OpenDrill(f.T.Context(), node.CeremonyOptions{Node: m.ID(), Sample: 3})
+	opened, err := clustertest.CeremoniesOf(f.Leader().Node).OpenDrill(f.T.Context(), node.CeremonyOptions{Node: m.ID(), Sample: 3})
 	if err != nil {
 		f.T.Fatal(err)
 	}

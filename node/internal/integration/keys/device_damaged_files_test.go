@@ -65,14 +65,14 @@ func TestObjectsKeptAsideTooEarlyAreTheirKeys(t *testing.T) {
 		m.Start()
 		f.Eventually("it has listed its object", func() bool {
 			status, err := m.Node.Device(t.Context())
-			if len(status.Objects.Aside) > 0 {
+			if len(status.Objects.Quarantined) > 0 {
 				t.Fatalf("a key's object is said to belong to none: %+v", status.Objects)
 			}
-			return err == nil && status.Objects.Unknown == 1
+			return err == nil && status.Objects.Undetermined == 1
 		})
 		objects := f.Objects(m)
 		for _, object := range objects {
-			if err := m.DeleteAside(t.Context(), m.Self(), object.Slot); !errors.Is(err, node.ErrNoLeader) {
+			if err := clustertest.KeysOf(m.Node).DeleteQuarantined(t.Context(), clustertest.Self(m.Node), object.Slot); !errors.Is(err, node.ErrNoLeader) {
 				t.Errorf("delete the object in slot %d: %v", object.Slot, err)
 			}
 		}

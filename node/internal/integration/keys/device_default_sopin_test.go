@@ -64,11 +64,11 @@ func TestTheStatusWarnsOfFactoryPINs(t *testing.T) {
 		m.Close()
 		start(source(nodetest.PIN), nil)
 		awaitWarning(hsm.ErrDefaultPIN.Error(), false)
-		if err := m.EnterSOPIN(clustertest.SecretOf(hsm.DefaultSOPIN)); !errors.Is(err, hsm.ErrDefaultPIN) {
+		if err := clustertest.DeviceOf(m.Node).EnterSOPIN(clustertest.SecretOf(hsm.DefaultSOPIN)); !errors.Is(err, hsm.ErrDefaultPIN) {
 			t.Fatalf("entering the default SO-PIN: %v", err)
 		}
 		awaitWarning(soPINWarning, true)
-		clustertest.Must(t, m.EnterSOPIN(clustertest.SecretOf(ownSOPIN))) // the operator was mistaken
+		clustertest.Must(t, clustertest.DeviceOf(m.Node).EnterSOPIN(clustertest.SecretOf(ownSOPIN))) // the operator was mistaken
 		awaitWarning(soPINWarning, false)
 
 		m.Close()

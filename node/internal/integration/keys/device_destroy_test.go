@@ -73,13 +73,13 @@ func staysDestroyed(t *testing.T, keyType hsm.KeyType, begin func(*testing.T, *n
 		return !slices.ContainsFunc(f.Objects(m), func(o hsm.Object) bool { return o.Slot == 40 || o.Slot == 41 }) &&
 			len(clustertest.ObjectSummary(m.Node).Quarantined) == 1
 	})
-	if _, err := m.AdoptAside(t.Context(), m.Self(), far, "again"); !errors.Is(err, fsm.Exists) ||
+	if _, err := clustertest.KeysOf(m.Node).Adopt(t.Context(), clustertest.Self(m.Node), far, "again"); !errors.Is(err, fsm.Exists) ||
 		!strings.Contains(err.Error(), "gone@1, which is destroyed") {
 		t.Errorf("adopted: %v", err)
 	}
 	spec := clustertest.ImportSpec("again", blob)
-	spec.Type = keyType
-	if _, err := m.ImportKey(t.Context(), spec); !errors.Is(err, fsm.Exists) || !strings.Contains(err.Error(), "gone@1, which is destroyed") {
+	spec.Type = string(keyType)
+	if _, err := m.Client().ImportKey(t.Context(), spec); !errors.Is(err, fsm.Exists) || !strings.Contains(err.Error(), "gone@1, which is destroyed") {
 		t.Errorf("imported: %v", err)
 	}
 	if key, _ := m.View().Key("gone"); key != nil {
@@ -135,7 +135,7 @@ func TestDestroyedWhileItIsLoaded(t *testing.T) {
 		}
 		goOn, signed := clustertest.PauseSignAt(t, m, key, hsmtest.OpUnwrap)
 		m.Device.Hook(nil, nil)
-		if err := m.DeleteKey(t.Context(), name, time.Millisecond); err != nil {
+		if err := clustertest.DeleteAfter(t.Context(), m.Node, name, time.Millisecond); err != nil {
 			t.Fatal(err)
 		}
 		row, _ := m.View().Key(name)
@@ -166,7 +166,7 @@ func TestADestroyedKeyThatCameBackIsDeleted(t *testing.T) {
 		key, _ := m.View().Key("k")
 		version, _ := m.View().Version(key.ID, 1)
 		blob, tag := version.Material.Blob, tagNow(m.Node, version.Request)
-		if err := m.DeleteKey(t.Context(), "k", time.Millisecond); err != nil {
+		if err := clustertest.DeleteAfter(t.Context(), m.Node, "k", time.Millisecond); err != nil {
 			t.Fatal(err)
 		}
 		f.Eventually("every device has confirmed", func() bool {

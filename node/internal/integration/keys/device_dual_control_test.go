@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -23,7 +24,7 @@ func TestAWipeUnderDualControl(t *testing.T) {
 		front, victim, operator := c.Leader(), c.Follower(), c.Operators[0]
 		cluster, _ := front.View().Cluster()
 		proposal := fsm.Proposal{Operators: cluster.Operators.Operators, Approvals: 2, Policy: fsm.Policy{DualControl: true}}
-		govern, err := front.OpenGovern(t.Context(), proposal, node.CeremonyOptions{})
+		govern, err := clustertest.CeremoniesOf(front.Node).OpenOperatorChange(t.Context(), proposal, node.CeremonyOptions{})
 		clustertest.Must(t, err)
 		c.Approve(govern.ID, 2)
 		c.Eventually("the node has the setting", func() bool { return victim.View().DualControl() })
@@ -76,19 +77,19 @@ func TestAProgramDeletesSoonerUnderDualControl(t *testing.T) {
 		m := c.Leader()
 		if cluster, _ := m.View().Cluster(); cluster.Hosted { // there it is turned on afterwards
 			proposal := fsm.Proposal{Operators: cluster.Operators.Operators, Approvals: 2, Policy: fsm.Policy{DualControl: true}}
-			govern, err := m.OpenGovern(t.Context(), proposal, node.CeremonyOptions{})
+			govern, err := clustertest.CeremoniesOf(m.Node).OpenOperatorChange(t.Context(), proposal, node.CeremonyOptions{})
 			clustertest.Must(t, err)
 			c.Approve(govern.ID, 2)
 		}
 		_, err := m.CreateKey(t.Context(), node.KeySpec{Name: "k", Type: hsm.AES256})
 		clustertest.Must(t, err)
 		var said *api.Error
-		if err := m.DeleteKey(t.Context(), "k", time.Hour); !errors.As(err, &said) || said.Pending == nil {
+		if err := clustertest.DeleteAfter(t.Context(), m.Node, "k", time.Hour); !errors.As(err, &said) || said.Pending == nil {
 			t.Fatalf("without approvals: %v", err)
 		}
 		deleted := make(chan error)
 		go func() {
-			deleted <- m.DeleteKey(node.WithApproval(t.Context(), node.ApprovalOptions{Wait: time.Minute}), "k", time.Hour)
+			deleted <- clustertest.DeleteAfter(keys.WithApproval(t.Context(), keys.ApprovalOptions{Wait: time.Minute}), m.Node, "k", time.Hour)
 		}()
 		synctest.Wait()
 		c.Approve(m.Ceremonies()[0].ID, 2)

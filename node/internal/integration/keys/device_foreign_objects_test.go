@@ -88,7 +88,7 @@ func TestObjectsOfOthersStayInEveryState(t *testing.T) {
 		b, m := clustertest.NewBrowser(t, c, c.Operators[0].Key), c.Follower()
 		token := plugShared(t, c, m)
 		replace := func() (*node.CeremonyInfo, error) {
-			return c.Leader().OpenProvision(t.Context(), node.CeremonyOptions{Node: m.ID(), Expires: 10 * time.Minute})
+			return clustertest.CeremoniesOf(c.Leader().Node).OpenProvision(t.Context(), node.CeremonyOptions{Node: m.ID(), Expires: 10 * time.Minute})
 		}
 		initialise := func() error {
 			return token.Initialise(t.Context(), hsm.InitOptions{PIN: clustertest.SecretOf(clustertest.CustomPIN),
@@ -141,10 +141,11 @@ func TestObjectsOfOthersStayInEveryState(t *testing.T) {
 				aside := clustertest.Decode[api.DeviceDetails](t, b.Get(c.Leader(), "/v1/device?node="+m.Name)).Aside
 				return len(aside) == 1 && aside[0].Type == "certificate" && aside[0].Label == "theirs"
 			})
-			if _, err := m.AdoptAside(t.Context(), m.Self(), theirCertificate.Slot, "adopted"); err == nil {
+			if _, err := clustertest.KeysOf(m.Node).Adopt(t.Context(), clustertest.Self(m.Node), theirCertificate.Slot, "adopted"); err == nil {
 				t.Errorf("%s: a certificate is a key", state.is)
 			}
-			if err := m.DeleteAside(t.Context(), m.Self(), theirCertificate.Slot); err != nil || len(token.holds()) != 0 {
+			if err := clustertest.KeysOf(m.Node).DeleteQuarantined(t.Context(), clustertest.Self(m.Node), theirCertificate.Slot); err != nil ||
+				len(token.holds()) != 0 {
 				t.Errorf("%s: an operator cannot delete it: %v", state.is, err)
 			}
 		}

@@ -23,6 +23,7 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -135,10 +136,10 @@ func TestARejectedPINIsNeverSentAgain(t *testing.T) {
 
 		// After the right PIN is entered, keys work again, and the wrong PIN is still known.
 		m.Start()
-		if err := m.EnterPIN(t.Context(), clustertest.SecretOf(clustertest.WrongPIN)); !errors.Is(err, node.ErrPINRejected) {
+		if err := clustertest.DeviceOf(m.Node).EnterPIN(t.Context(), clustertest.SecretOf(clustertest.WrongPIN)); !errors.Is(err, node.ErrPINRejected) {
 			t.Fatalf("the rejected PIN, by hand: %v", err)
 		}
-		if err := m.EnterPIN(t.Context(), clustertest.SecretOf(nodetest.PIN)); err != nil {
+		if err := clustertest.DeviceOf(m.Node).EnterPIN(t.Context(), clustertest.SecretOf(nodetest.PIN)); err != nil {
 			t.Fatal(err)
 		}
 		f.Leader()
@@ -207,7 +208,8 @@ func TestALockedDeviceIsNotReplaced(t *testing.T) {
 		device.out.Store(true)
 		m.Start()
 		f.Leader()
-		if _, err := m.OpenProvision(t.Context(), node.CeremonyOptions{}); !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), "is locked") {
+		if _, err := clustertest.CeremoniesOf(m.Node).OpenProvision(t.Context(), node.CeremonyOptions{}); !errors.Is(err, fsm.WrongState) ||
+			!strings.Contains(err.Error(), "is locked") {
 			t.Fatalf("a ceremony for a locked device: %v", err)
 		}
 		m.Close()
@@ -264,20 +266,20 @@ func TestAPINOfUnknownOutcomeCountsAsRejected(t *testing.T) {
 			t.Fatalf("the rejection is not on disk: %v", err)
 		}
 		// The answer of the device is lost: it is unknown whether the PIN cost a try.
-		if err := m.UnblockPIN(t.Context(), clustertest.SecretOf(nodetest.SOPIN), clustertest.SecretOf(nodetest.PIN)); err != nil {
+		if err := clustertest.DeviceOf(m.Node).UnblockPIN(t.Context(), clustertest.SecretOf(nodetest.SOPIN), clustertest.SecretOf(nodetest.PIN)); err != nil {
 			t.Fatal(err)
 		}
 		synctest.Wait() // the node itself must not log in meanwhile
 		before := tries(f, m)
 		device.silent.Store(true)
 		other := "222222"
-		if err := m.EnterPIN(t.Context(), clustertest.SecretOf(other)); !errors.Is(err, hsmtest.ErrInjected) {
+		if err := clustertest.DeviceOf(m.Node).EnterPIN(t.Context(), clustertest.SecretOf(other)); !errors.Is(err, hsmtest.ErrInjected) {
 			t.Fatalf("an answer that was lost: %v", err)
 		}
 		device.silent.Store(false)
 		m.Config.Device.PIN = source(other)
 		m.Restart()
-		if err := m.EnterPIN(t.Context(), clustertest.SecretOf(other)); !errors.Is(err, node.ErrPINRejected) {
+		if err := clustertest.DeviceOf(m.Node).EnterPIN(t.Context(), clustertest.SecretOf(other)); !errors.Is(err, node.ErrPINRejected) {
 			t.Fatalf("a PIN that cost a try, after a restart: %v", err)
 		}
 		if left := tries(f, m); left != before-1 {
@@ -286,10 +288,10 @@ func TestAPINOfUnknownOutcomeCountsAsRejected(t *testing.T) {
 
 		// A PIN that never reached the device may be sent again.
 		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpLogin, Flavour: hsmtest.NotDone})
-		if err := m.EnterPIN(t.Context(), clustertest.SecretOf(nodetest.PIN)); !errors.Is(err, hsmtest.ErrInjected) {
+		if err := clustertest.DeviceOf(m.Node).EnterPIN(t.Context(), clustertest.SecretOf(nodetest.PIN)); !errors.Is(err, hsmtest.ErrInjected) {
 			t.Fatalf("a login that was not done: %v", err)
 		}
-		if err := m.EnterPIN(t.Context(), clustertest.SecretOf(nodetest.PIN)); err != nil {
+		if err := clustertest.DeviceOf(m.Node).EnterPIN(t.Context(), clustertest.SecretOf(nodetest.PIN)); err != nil {
 			t.Fatalf("the right PIN, which cost no try: %v", err)
 		}
 	})
@@ -305,19 +307,20 @@ func TestAnAnswerWasLostOfADeviceThatDoesNotCount(t *testing.T) {
 		lost := func(pin string) {
 			t.Helper()
 			device.silent.Store(true)
-			if err := m.EnterPIN(t.Context(), clustertest.SecretOf(pin)); !errors.Is(err, hsmtest.ErrInjected) {
+			if err := clustertest.DeviceOf(m.Node).EnterPIN(t.Context(), clustertest.SecretOf(pin)); !errors.Is(err, hsmtest.ErrInjected) {
 				t.Fatalf("an answer that was lost: %v", err)
 			}
 			device.silent.Store(false)
 		}
 		lost(nodetest.PIN)
-		if err := m.EnterPIN(t.Context(), clustertest.SecretOf(nodetest.PIN)); err != nil {
+		if err := clustertest.DeviceOf(m.Node).EnterPIN(t.Context(), clustertest.SecretOf(nodetest.PIN)); err != nil {
 			t.Errorf("the right PIN, again: %v", err)
 		}
 		lost("222222")
 		synctest.Wait() // the node may log in again with the right one
 		before := tries(f, m)
-		if err := m.EnterPIN(t.Context(), clustertest.SecretOf("222222")); !errors.Is(err, node.ErrPINRejected) || tries(f, m) != before {
+		if err := clustertest.DeviceOf(m.Node).EnterPIN(t.Context(), clustertest.SecretOf("222222")); !errors.Is(err, node.ErrPINRejected) ||
+			tries(f, m) != before {
 			t.Errorf("a wrong PIN, again: %v", err)
 		}
 	})
@@ -337,13 +340,14 @@ func TestTheLastTryIsNeverSpent(t *testing.T) {
 		if left := tries(f, m); left != 1 {
 			t.Fatalf("%d tries left, want 1", left)
 		}
-		if err := m.UnblockPIN(t.Context(), clustertest.SecretOf("0000000000000000"), clustertest.SecretOf("333333")); err == nil {
+		if err := clustertest.DeviceOf(m.Node).UnblockPIN(t.Context(), clustertest.SecretOf("0000000000000000"), clustertest.SecretOf("333333")); err == nil {
 			t.Fatal("unblocked with a wrong SO-PIN")
 		}
-		if err := m.UnblockPIN(t.Context(), clustertest.SecretOf("0000000000000000"), clustertest.SecretOf("333333")); !errors.Is(err, node.ErrPINRejected) {
+		if err := clustertest.DeviceOf(m.Node).UnblockPIN(t.Context(), clustertest.SecretOf("0000000000000000"),
+			clustertest.SecretOf("333333")); !errors.Is(err, node.ErrPINRejected) {
 			t.Fatalf("the same wrong SO-PIN: %v", err)
 		}
-		if err := m.UnblockPIN(t.Context(), clustertest.SecretOf(nodetest.SOPIN), clustertest.SecretOf("333333")); err != nil {
+		if err := clustertest.DeviceOf(m.Node).UnblockPIN(t.Context(), clustertest.SecretOf(nodetest.SOPIN), clustertest.SecretOf("333333")); err != nil {
 			t.Fatal(err)
 		}
 		if left := tries(f, m); left != 3 {
@@ -368,9 +372,9 @@ func TestASlowDeviceIsInUseRightAfterItsPINIsUnblocked(t *testing.T) {
 			t.Fatalf("the device is not locked: %v, %v", status.Err, err)
 		}
 		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpTries, Flavour: hsmtest.Slow, Delay: time.Second, Times: -1})
-		clustertest.Must(t, m.UnblockPIN(t.Context(), nil, clustertest.SecretOf("333333")))
-		use := node.KeyUse{Key: "k", Verb: node.Sign, Input: make([]byte, 32), Hash: crypto.SHA256}
-		_, err := m.UseKey(t.Context(), m.Self(), use)
+		clustertest.Must(t, clustertest.DeviceOf(m.Node).UnblockPIN(t.Context(), nil, clustertest.SecretOf("333333")))
+		use := keys.Operation{Key: "k", Verb: node.Sign, Input: make([]byte, 32), Hash: crypto.SHA256}
+		_, err := clustertest.Use(t.Context(), m.Node, use)
 		clustertest.Must(t, err)
 	})
 }
@@ -379,10 +383,11 @@ func TestChangingThePINForgetsWhatWasRejected(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f, m, device := startMoody(t)
-		if err := m.EnterPIN(t.Context(), clustertest.SecretOf(clustertest.WrongPIN)); err == nil {
+		if err := clustertest.DeviceOf(m.Node).EnterPIN(t.Context(), clustertest.SecretOf(clustertest.WrongPIN)); err == nil {
 			t.Fatal("a wrong PIN was accepted")
 		}
-		if err := m.ChangePIN(t.Context(), clustertest.SecretOf(nodetest.PIN), clustertest.SecretOf(clustertest.WrongPIN)); err != nil {
+		if err := clustertest.DeviceOf(m.Node).ChangePIN(t.Context(), clustertest.SecretOf(nodetest.PIN),
+			clustertest.SecretOf(clustertest.WrongPIN)); err != nil {
 			t.Fatal(err)
 		}
 		device.out.Store(true)
@@ -491,13 +496,16 @@ func TestADerivedPINIsNotChanged(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, m, device := startDerived(t)
 		before := tries(f, m)
-		if err := m.ChangePIN(t.Context(), clustertest.SecretOf(clustertest.WrongPIN), clustertest.SecretOf("222222")); !errors.Is(err, node.ErrPINDerived) {
+		if err := clustertest.DeviceOf(m.Node).ChangePIN(t.Context(), clustertest.SecretOf(clustertest.WrongPIN),
+			clustertest.SecretOf("222222")); !errors.Is(err, node.ErrPINDerived) {
 			t.Errorf("change: %v", err)
 		}
-		if err := m.ChangePIN(t.Context(), clustertest.SecretOf(nodetest.PIN), clustertest.SecretOf("222222")); !errors.Is(err, node.ErrPINDerived) {
+		if err := clustertest.DeviceOf(m.Node).ChangePIN(t.Context(), clustertest.SecretOf(nodetest.PIN), clustertest.SecretOf("222222")); !errors.Is(err,
+			node.ErrPINDerived) {
 			t.Errorf("change: %v", err)
 		}
-		if err := m.UnblockPIN(t.Context(), clustertest.SecretOf(nodetest.SOPIN), clustertest.SecretOf("222222")); !errors.Is(err, node.ErrPINDerived) {
+		if err := clustertest.DeviceOf(m.Node).UnblockPIN(t.Context(), clustertest.SecretOf(nodetest.SOPIN), clustertest.SecretOf("222222")); !errors.Is(err,
+			node.ErrPINDerived) {
 			t.Errorf("unblock: %v", err)
 		}
 		if left := tries(f, m); left != before {
@@ -517,7 +525,7 @@ func TestUnblockingHealsADerivedPIN(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, m, device := startDerived(t)
 		for _, pin := range []string{"111111", "222222"} {
-			if err := m.EnterPIN(t.Context(), clustertest.SecretOf(pin)); err == nil {
+			if err := clustertest.DeviceOf(m.Node).EnterPIN(t.Context(), clustertest.SecretOf(pin)); err == nil {
 				t.Fatal("a wrong PIN was accepted")
 			}
 		}
@@ -525,7 +533,7 @@ func TestUnblockingHealsADerivedPIN(t *testing.T) {
 		if err := logIn(t.Context(), m.Node); !errors.Is(err, node.ErrLastTry) {
 			t.Fatalf("log in on the last try: %v", err)
 		}
-		if err := m.UnblockPIN(t.Context(), nil, nil); err != nil {
+		if err := clustertest.DeviceOf(m.Node).UnblockPIN(t.Context(), nil, nil); err != nil {
 			t.Fatal(err)
 		}
 		if left := tries(f, m); left != 3 {
@@ -540,10 +548,10 @@ func TestUnblockingHealsADerivedPIN(t *testing.T) {
 		m.Restart()
 		synctest.Wait()
 		var wrong *hsm.PINError
-		if err := m.UnblockPIN(t.Context(), nil, nil); !errors.As(err, &wrong) || !wrong.SO {
+		if err := clustertest.DeviceOf(m.Node).UnblockPIN(t.Context(), nil, nil); !errors.As(err, &wrong) || !wrong.SO {
 			t.Fatalf("unblock by a wrong SO-PIN: %v", err)
 		}
-		if err := m.UnblockPIN(t.Context(), nil, nil); !errors.Is(err, node.ErrPINRejected) {
+		if err := clustertest.DeviceOf(m.Node).UnblockPIN(t.Context(), nil, nil); !errors.Is(err, node.ErrPINRejected) {
 			t.Fatalf("unblock by the same wrong SO-PIN: %v", err)
 		}
 	})
@@ -556,16 +564,16 @@ func TestUnblockingByAnEnteredSOPIN(t *testing.T) {
 		m.Config.Device.SOPIN = nil
 		m.Restart()
 		synctest.Wait()
-		if err := m.UnblockPIN(t.Context(), nil, nil); err == nil {
+		if err := clustertest.DeviceOf(m.Node).UnblockPIN(t.Context(), nil, nil); err == nil {
 			t.Fatal("unblocked without a SO-PIN")
 		}
-		if err := m.EnterSOPIN(clustertest.SecretOf("648219")); !errors.Is(err, hsm.ErrBadPINFormat) {
+		if err := clustertest.DeviceOf(m.Node).EnterSOPIN(clustertest.SecretOf("648219")); !errors.Is(err, hsm.ErrBadPINFormat) {
 			t.Errorf("a PIN was accepted as the SO-PIN: %v", err)
 		}
-		if err := m.EnterSOPIN(clustertest.SecretOf(nodetest.SOPIN)); err != nil {
+		if err := clustertest.DeviceOf(m.Node).EnterSOPIN(clustertest.SecretOf(nodetest.SOPIN)); err != nil {
 			t.Fatal(err)
 		}
-		if err := m.UnblockPIN(t.Context(), nil, nil); err != nil {
+		if err := clustertest.DeviceOf(m.Node).UnblockPIN(t.Context(), nil, nil); err != nil {
 			t.Fatal(err)
 		}
 		device.out.Store(true)
@@ -607,7 +615,8 @@ func TestADeviceThatIsAwayAtTheStart(t *testing.T) {
 			!strings.Contains(err.Error(), elsewhere) {
 			t.Errorf("create: %v", err)
 		}
-		if _, err := m.UseKey(t.Context(), m.Self(), node.KeyUse{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256}); err != nil {
+		if _, err := clustertest.Use(t.Context(), m.Node,
+			keys.Operation{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256}); err != nil {
 			t.Errorf("by another's device: %v", err)
 		}
 		virtualtime.Sleep(10 * time.Minute)
@@ -660,14 +669,15 @@ func TestReplaceOfADeviceThatIsGone(t *testing.T) {
 		m, leader := f.Follower(), f.Leader()
 		whose := node.CeremonyOptions{Node: m.ID()}
 		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpInfo, Times: -1, Err: &hsm.Error{Op: "info", Device: "card", Err: hsm.ErrGone}})
-		_, err := leader.OpenProvision(t.Context(), whose)
+		_, err := clustertest.CeremoniesOf(leader.Node).OpenProvision(t.Context(), whose)
 		var refused *fsm.Error
 		if !errors.As(err, &refused) || refused.Code != fsm.WrongState || !strings.Contains(clustertest.WithHint(err), "nodectl device info --node "+m.Name) {
 			t.Errorf("%v", err)
 		}
 		m.Crash()
 		var silent *api.Error
-		if _, err := leader.OpenProvision(t.Context(), whose); !errors.As(err, &silent) || silent.Code != api.CodeUnavailable || silent.Node != m.Name {
+		if _, err := clustertest.CeremoniesOf(leader.Node).OpenProvision(t.Context(), whose); !errors.As(err, &silent) ||
+			silent.Code != api.CodeUnavailable || silent.Node != m.Name {
 			t.Errorf("of a node that is down: %v", err)
 		}
 	})
@@ -684,8 +694,8 @@ func TestAUseWaitsForTheFirstCheckOfASlowDevice(t *testing.T) {
 		clustertest.MakeKey(t, m, "k")
 		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpTries, Flavour: hsmtest.Slow, Delay: 4 * time.Second, Times: -1})
 		m.Restart()
-		use := node.KeyUse{Key: "k", Verb: node.Sign, Input: make([]byte, 32), Hash: crypto.SHA256}
-		_, err := m.UseKey(t.Context(), m.Self(), use)
+		use := keys.Operation{Key: "k", Verb: node.Sign, Input: make([]byte, 32), Hash: crypto.SHA256}
+		_, err := clustertest.Use(t.Context(), m.Node, use)
 		clustertest.Must(t, err)
 	})
 }

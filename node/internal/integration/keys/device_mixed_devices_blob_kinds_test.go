@@ -9,7 +9,6 @@ import (
 	"testing/synctest"
 
 	"github.com/keycustodian/keycustodian/dev/testtier"
-	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
@@ -95,8 +94,9 @@ func TestAKeyLivesWithCardsOrWithTokens(t *testing.T) {
 		f := startMixed(t, 4, withTokens(t, 1, 2), 0)
 		card, token, soft := f.Members[0], f.Members[1], f.Members[3]
 		unwraps := f.cards[card].counts(insUnwrap)
-		info, err := f.Create(soft, "of-soft", hsm.ECDSAP256).Info()
-		if homes := []dkek.NodeID{token.ID(), f.Members[2].ID(), soft.ID()}; err != nil || !slices.Equal(info.Versions[0].Homes, homes) {
+		f.Create(soft, "of-soft", hsm.ECDSAP256)
+		info, err := soft.Client().KeyShow(t.Context(), api.KeyQuery{Key: "of-soft"})
+		if homes := []string{token.Name, f.Members[2].Name, soft.Name}; err != nil || !slices.Equal(info.Versions[0].Homes, homes) {
 			t.Errorf("it can live at %v, not %v (%v)", info.Versions[0].Homes, homes, err)
 		}
 		f.Create(token, "of-token", hsm.AES256)
@@ -169,9 +169,9 @@ func TestCopiesThatNoDeviceCouldHold(t *testing.T) {
 			t.Errorf("acknowledged with %d devices", len(held))
 		}
 		f.Eventually("the card's node knows the key", func() bool { _, ok := card.View().Key("k"); return ok })
-		_, err = card.RotateKey(t.Context(), "k", fsm.RequestID{})
+		_, err = card.Client().KeyRotate(t.Context(), api.KeyRequest{Key: "k"})
 		refused("a further version by the card", err, "3 copies are required")
-		if _, err := token.RotateKey(t.Context(), "k", fsm.RequestID{}); err != nil {
+		if _, err := token.Client().KeyRotate(t.Context(), api.KeyRequest{Key: "k"}); err != nil {
 			t.Errorf("a further version by a token: %v", err)
 		}
 		spec.Name, spec.Copies = "four", 4
@@ -226,12 +226,12 @@ func TestImportOfEitherKind(t *testing.T) {
 				t.Fatal(err)
 			}
 			spec := clustertest.ImportSpec(kind, blob)
-			spec.Type = hsm.ECDSAP256
-			if _, err := test.not.ImportKey(t.Context(), spec); !errors.Is(err, fsm.BadRequest) ||
+			spec.Type = string(hsm.ECDSAP256)
+			if _, err := test.not.Client().ImportKey(t.Context(), spec); !errors.Is(err, fsm.BadRequest) ||
 				!strings.Contains(err.Error(), "whose device supports it: "+test.able) {
 				t.Errorf("%s at %s: %v", kind, test.not.Name, err)
 			}
-			if _, err := soft.ImportKey(t.Context(), spec); err != nil {
+			if _, err := soft.Client().ImportKey(t.Context(), spec); err != nil {
 				t.Errorf("%s: %v", kind, err)
 			} else if got := f.kindOf(kind); got != hsm.BlobPKCS11 {
 				t.Errorf("%s is wrapped as %s", kind, got)

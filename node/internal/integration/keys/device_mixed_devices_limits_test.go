@@ -22,6 +22,7 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -45,9 +46,9 @@ func TestATypeThatNoCardHas(t *testing.T) {
 			t.Errorf("two copies, but only one device supports the type: %v", err)
 		}
 		key := f.Create(soft, "k", hsm.Ed25519)
-		sign := func(m *nodetest.Member) (node.KeyUsed, error) {
+		sign := func(m *nodetest.Member) (keys.OperationResult, error) {
 			f.Eventually(m.Name+" knows the key", func() bool { _, ok := m.View().Key("k"); return ok })
-			used, err := m.UseKey(t.Context(), m.Self(), node.KeyUse{Key: "k", Verb: fsm.Sign, Input: []byte("message")})
+			used, err := clustertest.Use(t.Context(), m.Node, keys.Operation{Key: "k", Verb: fsm.Sign, Input: []byte("message")})
 			if err == nil && !ed25519.Verify(key.Public().(ed25519.PublicKey), []byte("message"), used.Output) {
 				t.Errorf("at %s: it does not verify", m.Name)
 			}
@@ -95,9 +96,9 @@ func TestTooLargeForACard(t *testing.T) {
 		f := startMixed(t, 2, nodetest.Options{}, 0)
 		card, soft := f.Members[0], f.Members[1]
 		f.Create(card, "k", hsm.AES192)
-		use := func(m *nodetest.Member, verb fsm.Verbs, input []byte) (node.KeyUsed, error) {
+		use := func(m *nodetest.Member, verb fsm.Verbs, input []byte) (keys.OperationResult, error) {
 			f.Eventually(m.Name+" knows the key", func() bool { _, ok := m.View().Key("k"); return ok })
-			return m.UseKey(t.Context(), m.Self(), node.KeyUse{Key: "k", Verb: verb, Input: input})
+			return clustertest.Use(t.Context(), m.Node, keys.Operation{Key: "k", Verb: verb, Input: input})
 		}
 		large := make([]byte, card.Device.Capabilities().MaxSeal+1)
 		sealed, err := use(soft, fsm.Encrypt, large)
@@ -123,7 +124,7 @@ func TestTooLargeForACard(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		_, err = card.UseKey(t.Context(), alice, node.KeyUse{Key: "hers", Verb: fsm.Encrypt, Input: large})
+		_, err = clustertest.UseAs(t.Context(), card.Node, alice, keys.Operation{Key: "hers", Verb: fsm.Encrypt, Input: large})
 		if !errors.Is(err, hsm.ErrTooLarge) || errors.Is(err, node.ErrNotHere) || !strings.Contains(err.Error(), "restricted to specific clients") {
 			t.Errorf("too large, of a key that names its clients: %v", err)
 		}
@@ -167,8 +168,8 @@ func TestAFullCard(t *testing.T) {
 			}
 		}
 		for i := range many {
-			used, err := card.UseKey(t.Context(), card.Self(),
-				node.KeyUse{Key: fmt.Sprint("k", i), Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256})
+			used, err := clustertest.Use(t.Context(), card.Node,
+				keys.Operation{Key: fmt.Sprint("k", i), Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256})
 			if err != nil || used.Node != card.ID() {
 				t.Fatalf("k%d was used by %s, %v", i, used.Node, err)
 			}

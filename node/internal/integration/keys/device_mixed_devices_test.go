@@ -16,6 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -99,34 +100,34 @@ func (f *mixedFixture) usedEverywhere() {
 // used uses one key in each supported way, in the device of this member.
 func (f *mixedFixture) used(m *nodetest.Member, key *node.Key) {
 	f.T.Helper()
-	do := func(use node.KeyUse) []byte {
+	do := func(use keys.Operation) []byte {
 		f.T.Helper()
 		use.Key = key.Name()
-		used, err := m.UseKey(f.T.Context(), m.Self(), use)
+		used, err := clustertest.Use(f.T.Context(), m.Node, use)
 		if err != nil || used.Node != m.ID() {
 			f.T.Fatalf("%s: %s at %s: done by %s, %v", key.Name(), use.Verb, m.Name, used.Node, err)
 		}
 		return used.Output
 	}
-	if key.Type().Symmetric() {
-		sealed := do(node.KeyUse{Verb: fsm.Encrypt, Input: []byte("plain"), Additional: []byte("more")})
-		if opened := do(node.KeyUse{Verb: fsm.Decrypt, Input: sealed, Additional: []byte("more")}); string(opened) != "plain" {
+	if hsm.KeyType(key.Type()).Symmetric() {
+		sealed := do(keys.Operation{Verb: fsm.Encrypt, Input: []byte("plain"), Additional: []byte("more")})
+		if opened := do(keys.Operation{Verb: fsm.Decrypt, Input: sealed, Additional: []byte("more")}); string(opened) != "plain" {
 			f.T.Errorf("%s at %s opens %q", key.Name(), m.Name, opened)
 		}
 		return
 	}
-	clustertest.Verify(f.T, key.Public(), do(node.KeyUse{Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256}))
+	clustertest.Verify(f.T, key.Public(), do(keys.Operation{Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256}))
 	switch public := key.Public().(type) {
 	case *rsa.PublicKey:
 		encrypted, err := rsa.EncryptPKCS1v15(rand.Reader, public, []byte("plain")) //lint:ignore SA1019 old clients send this
 		if err != nil {
 			f.T.Fatal(err)
 		}
-		if opened := do(node.KeyUse{Verb: fsm.Decrypt, Input: encrypted, Scheme: hsm.PKCS1v15}); string(opened) != "plain" {
+		if opened := do(keys.Operation{Verb: fsm.Decrypt, Input: encrypted, Scheme: hsm.PKCS1v15}); string(opened) != "plain" {
 			f.T.Errorf("%s at %s decrypts %q", key.Name(), m.Name, opened)
 		}
 	case *ecdsa.PublicKey:
-		f.agreed(public, func(peer []byte) []byte { return do(node.KeyUse{Verb: fsm.Derive, Input: peer}) })
+		f.agreed(public, func(peer []byte) []byte { return do(keys.Operation{Verb: fsm.Derive, Input: peer}) })
 	}
 }
 

@@ -98,7 +98,7 @@ func TestASupersededCertificateDoesNotBlockTheErasure(t *testing.T) {
 			supersedes bool
 		}{{"web", 1, false}, {"mail", 3, false}, {"web", 3, true}} {
 			chain := [][]byte{issueCertificate(t, public, saved.name, saved.years)}
-			clustertest.Must(t, c.member.SetCertificate(ctx, "web", chain))
+			clustertest.Must(t, clustertest.ErrOf(c.member.Client().SetCertificate(ctx, "web", chain)))
 			err, objects := device.CheckCanReprovision(ctx), device.Slots().Summary()
 			if (err == nil) != saved.supersedes || (len(objects.ForeignCopies) == 1) != saved.supersedes {
 				t.Errorf("%+v: %v, %+v", saved, err, objects)
@@ -139,7 +139,7 @@ func TestARestartDoesNotReportAdoptedAESKeys(t *testing.T) {
 		c.Leader()
 		virtualtime.Sleep(10 * time.Second)
 		for _, slot := range slots {
-			_, err := m.AdoptAside(ctx, m.Self(), slot, fmt.Sprint("vpn-", slot))
+			_, err := clustertest.KeysOf(m.Node).Adopt(ctx, clustertest.Self(m.Node), slot, fmt.Sprint("vpn-", slot))
 			clustertest.Must(t, err)
 		}
 		virtualtime.Sleep(10 * time.Second)

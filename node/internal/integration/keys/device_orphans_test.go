@@ -16,6 +16,8 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -37,8 +39,8 @@ func importOrphan(t *testing.T, m *nodetest.Member) {
 		t.Fatalf("the saved orphans are %q, want one", files)
 	}
 	spec := clustertest.ImportSpec("found", clustertest.ReadFile(m.Config.Memory, files[0]))
-	spec.Type = hsm.KeyType(strings.TrimPrefix(path.Ext(files[0]), "."))
-	_, err := m.ImportKey(t.Context(), spec)
+	spec.Type = strings.TrimPrefix(path.Ext(files[0]), ".")
+	_, err := m.Client().ImportKey(t.Context(), spec)
 	clustertest.Must(t, err)
 }
 
@@ -83,7 +85,7 @@ func TestAVersionThatTheLogHasLostStaysUnderItsRule(t *testing.T) {
 		var acknowledged crypto.PublicKey
 		revertDataAfter(t, m, func() {
 			clustertest.WithApprovals(f.Cluster, func() error {
-				_, err := m.RotateKey(t.Context(), "root", clustertest.RequestID(1))
+				_, err := m.Client().KeyRotate(client.WithRequestID(t.Context(), clustertest.RequestID(1)), api.KeyRequest{Key: "root"})
 				return err
 			})
 			key, err := m.Key(t.Context(), "root@2")
@@ -92,14 +94,14 @@ func TestAVersionThatTheLogHasLostStaysUnderItsRule(t *testing.T) {
 		})
 
 		slot := clustertest.ObjectSummary(m.Node).Quarantined[0].Slot
-		if _, err := m.AdoptAside(t.Context(), m.Self(), slot, "free"); !errors.Is(err, fsm.NotAllowed) {
+		if _, err := clustertest.KeysOf(m.Node).Adopt(t.Context(), clustertest.Self(m.Node), slot, "free"); !errors.Is(err, fsm.NotAllowed) {
 			t.Fatalf("the adoption under a name without a rule: %v", err)
 		}
 		backup := clustertest.Backup(t, f.Cluster)
 		m.Close()
 		clustertest.RestoreAll(t, f.Cluster, f.Members, backup, operator.Restore{AcceptLoss: true})
 		virtualtime.Sleep(time.Minute)
-		_, err := m.AdoptAside(t.Context(), m.Self(), slot, "root@2")
+		_, err := clustertest.KeysOf(m.Node).Adopt(t.Context(), clustertest.Self(m.Node), slot, "root@2")
 		clustertest.Must(t, err)
 		wantPublicKey(t, m, "root@2", acknowledged)
 	})
@@ -121,14 +123,14 @@ func TestAKeyThatTheLogHasLostIsQuarantined(t *testing.T) {
 		if len(quarantined) != 1 || quarantined[0].Label != "last@1" {
 			t.Fatalf("the quarantine has %+v, want last@1", quarantined)
 		}
-		_, err := m.AdoptAside(t.Context(), m.Self(), quarantined[0].Slot, "last@1")
+		_, err := clustertest.KeysOf(m.Node).Adopt(t.Context(), clustertest.Self(m.Node), quarantined[0].Slot, "last@1")
 		clustertest.Must(t, err)
 		// The lost entries may also have disabled or restricted the key.
 		key, _ := m.View().Key("last")
 		if version, _ := m.View().Version(key.ID, 1); version.State != fsm.Disabled {
 			t.Fatalf("the adopted version is %v, want disabled", version.State)
 		}
-		clustertest.Must(t, m.EnableKey(t.Context(), "last"))
+		clustertest.Must(t, clustertest.ErrOf(m.Client().KeyEnable(t.Context(), api.KeyRequest{Key: "last"})))
 		wantPublicKey(t, m, "last", acknowledged)
 		f.CheckSign(m, "last")
 	})
@@ -236,7 +238,7 @@ func TestADestroySavesADuplicateButNotTheKey(t *testing.T) {
 		clustertest.Must(t, err)
 		m.Start()
 		virtualtime.Sleep(time.Minute)
-		clustertest.Must(t, m.DeleteKey(t.Context(), "k", time.Millisecond))
+		clustertest.Must(t, clustertest.DeleteAfter(t.Context(), m.Node, "k", time.Millisecond))
 		f.Eventually("the device is empty", func() bool { return len(f.Objects(m)) == 0 })
 		importOrphan(t, m) // would refuse the destroyed key
 	})

@@ -146,7 +146,7 @@ func TestAnOwnersTokenWithAWrongPIN(t *testing.T) {
 			c.Leader()
 		}
 		replace := func() (*node.CeremonyInfo, error) {
-			return c.Leader().OpenProvision(t.Context(), node.CeremonyOptions{Node: m.ID(), Expires: 10 * time.Minute})
+			return clustertest.CeremoniesOf(c.Leader().Node).OpenProvision(t.Context(), node.CeremonyOptions{Node: m.ID(), Expires: 10 * time.Minute})
 		}
 		plug("custodian:passwort")
 		opened, err := replace()

@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -34,11 +35,12 @@ func TestPrivateKeysAreImportedIntoCards(t *testing.T) {
 			f.Done(id)
 			key, err := f.Members[2].Key(t.Context(), string(keyType))
 			clustertest.Must(t, err)
-			use := node.KeyUse{Verb: node.Encrypt, Here: true}
+			use := keys.Operation{Verb: node.Encrypt, Here: true}
 			if !keyType.Symmetric() {
-				use = node.KeyUse{Verb: node.Sign, Input: clustertest.Digest[:], Hash: clustertest.SignerOpts(key).HashFunc(), Here: true}
+				use = keys.Operation{Verb: node.Sign, Input: clustertest.Digest[:], Hash: clustertest.SignerOpts(key).HashFunc(), Here: true}
 			}
-			used, err := key.Use(t.Context(), use)
+			use.Key = key.Name()
+			used, err := clustertest.Use(t.Context(), f.Members[2].Node, use)
 			clustertest.Must(t, err)
 			if !keyType.Symmetric() {
 				clustertest.Verify(t, plain.Private.Public(), used.Output)

@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/hsm/soft"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -35,7 +36,7 @@ func TestAnOldStateDeletesNothing(t *testing.T) {
 	m.Start()
 	f.Leader()
 	for i := range 10 {
-		if err := m.LabelKey(t.Context(), "before", map[string]string{"n": fmt.Sprint(i)}); err != nil {
+		if _, err := m.Client().KeyLabels(t.Context(), api.KeyLabelsRequest{Key: "before", Labels: map[string]string{"n": fmt.Sprint(i)}}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -64,11 +65,11 @@ func TestAnOldStateDeletesNothing(t *testing.T) {
 	}
 	f.Leader()
 	for i := range 40 { // the state's index must pass those of the objects
-		if err := m.LabelKey(t.Context(), "before", map[string]string{"n": fmt.Sprint(i)}); err != nil {
+		if _, err := m.Client().KeyLabels(t.Context(), api.KeyLabelsRequest{Key: "before", Labels: map[string]string{"n": fmt.Sprint(i)}}); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if err := m.EnterPIN(t.Context(), clustertest.SecretOf(nodetest.PIN)); err != nil {
+	if err := clustertest.DeviceOf(m.Node).EnterPIN(t.Context(), clustertest.SecretOf(nodetest.PIN)); err != nil {
 		t.Fatal(err)
 	}
 	f.AwaitDevice(m)
@@ -81,10 +82,10 @@ func TestAnOldStateDeletesNothing(t *testing.T) {
 
 	// An operator can make them keys again.
 	aside := clustertest.ObjectSummary(m.Node).Quarantined[0]
-	if _, err := m.AdoptAside(t.Context(), m.Self(), aside.Slot, "found"); err != nil {
+	if _, err := clustertest.KeysOf(m.Node).Adopt(t.Context(), clustertest.Self(m.Node), aside.Slot, "found"); err != nil {
 		t.Fatal(err)
 	}
-	clustertest.Must(t, m.EnableKey(t.Context(), "found"))
+	clustertest.Must(t, clustertest.ErrOf(m.Client().KeyEnable(t.Context(), api.KeyRequest{Key: "found"})))
 	f.CheckSign(m, "found")
 	if n := len(clustertest.ObjectSummary(m.Node).Quarantined); n != 2 {
 		t.Fatalf("%d are still aside", n)
@@ -131,7 +132,7 @@ func leavesForeignObjects(t *testing.T, searches bool) {
 		if len(aside) != 4 {
 			t.Fatalf("kept aside: %+v", aside)
 		}
-		if err := m.DeleteKey(ctx, "key-0", time.Millisecond); err != nil { // nor are they deleted together with a key
+		if err := clustertest.DeleteAfter(ctx, m.Node, "key-0", time.Millisecond); err != nil { // nor are they deleted together with a key
 			t.Fatal(err)
 		}
 		virtualtime.Sleep(2 * time.Minute)
@@ -139,17 +140,17 @@ func leavesForeignObjects(t *testing.T, searches bool) {
 			t.Fatalf("%d are aside, want 4", n)
 		}
 		bob := clustertest.AddUser(f, "bob", []string{""}, fsm.AllVerbs)
-		if err := m.DeleteAside(ctx, bob, aside[0].Slot); !errors.Is(err, fsm.NotAllowed) {
+		if err := clustertest.KeysOf(m.Node).DeleteQuarantined(ctx, bob, aside[0].Slot); !errors.Is(err, fsm.NotAllowed) {
 			t.Fatalf("a client deletes: %v", err)
 		}
-		operator, err := m.CallerOf(f.Operators[0].Public().Fingerprint())
+		operator, err := clustertest.CallerOf(m.Node, f.Operators[0].Public().Fingerprint())
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := m.DeleteAside(ctx, operator, aside[0].Slot); err != nil {
+		if err := clustertest.KeysOf(m.Node).DeleteQuarantined(ctx, operator, aside[0].Slot); err != nil {
 			t.Fatal(err)
 		}
-		if err := m.DeleteAside(ctx, operator, 1); !errors.Is(err, fsm.NotFound) {
+		if err := clustertest.KeysOf(m.Node).DeleteQuarantined(ctx, operator, 1); !errors.Is(err, fsm.NotFound) {
 			t.Fatalf("delete a key's object: %v", err)
 		}
 		if n := len(clustertest.ObjectSummary(m.Node).Quarantined); n != 3 {

@@ -33,7 +33,7 @@ func TestAPINChangeRetainsWhatAScratchDeviceRejected(t *testing.T) {
 			t.Fatalf("the PIN was not sent: %v", err)
 		}
 
-		clustertest.Must(t, m.ChangePIN(t.Context(), clustertest.SecretOf(nodetest.PIN), clustertest.SecretOf("735102")))
+		clustertest.Must(t, clustertest.DeviceOf(m.Node).ChangePIN(t.Context(), clustertest.SecretOf(nodetest.PIN), clustertest.SecretOf("735102")))
 		if err := logInToScratch(); sent != 1 || !errors.Is(err, device.ErrPINRejected) {
 			t.Errorf("the rejected PIN was sent %d times: %v", sent, err)
 		}

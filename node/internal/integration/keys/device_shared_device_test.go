@@ -89,7 +89,7 @@ func TestADeviceThatBecomesSharedIsNotFilled(t *testing.T) {
 		b.Close()
 		b.NewDevice()
 		names(c, b, "P1")
-		opened, err := b.OpenProvision(t.Context(), node.CeremonyOptions{})
+		opened, err := clustertest.CeremoniesOf(b.Node).OpenProvision(t.Context(), node.CeremonyOptions{})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -144,7 +144,7 @@ func TestADeviceOfTwoMembers(t *testing.T) {
 		}
 		provision := func(o node.CeremonyOptions) (*node.CeremonyInfo, error) {
 			o.Node = b.ID()
-			return c.Leader().OpenProvision(t.Context(), o)
+			return clustertest.CeremoniesOf(c.Leader().Node).OpenProvision(t.Context(), o)
 		}
 		_, err := provision(node.CeremonyOptions{})
 		wantShared(t, "provision", err, b, a)
@@ -188,7 +188,7 @@ func TestADeviceMovesToAnotherNode(t *testing.T) {
 		f.AwaitDevice(heir)
 		f.Create(heir, "later", hsm.Ed25519)
 		f.CheckSign(heir, "k")
-		if _, err := heir.OpenProvision(t.Context(), node.CeremonyOptions{Replaces: former}); !errors.Is(err, fsm.WrongState) {
+		if _, err := clustertest.CeremoniesOf(heir.Node).OpenProvision(t.Context(), node.CeremonyOptions{Replaces: former}); !errors.Is(err, fsm.WrongState) {
 			t.Fatalf("a device that has the DKEK is filled: %v", err)
 		}
 		browser := clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key)

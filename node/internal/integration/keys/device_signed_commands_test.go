@@ -191,7 +191,7 @@ func TestADeviceIsNotWipedWhereTooFewCouldFillIt(t *testing.T) {
 			t.Errorf("the device is %s %v", info.State, err)
 		}
 		for _, of := range []*nodetest.Member{target, blank} {
-			_, err := target.OpenProvision(t.Context(), node.CeremonyOptions{Node: of.ID()})
+			_, err := clustertest.CeremoniesOf(target.Node).OpenProvision(t.Context(), node.CeremonyOptions{Node: of.ID()})
 			if err == nil || !strings.Contains(err.Error(), "1 holder is available, but the threshold is 2") ||
 				strings.Contains(strings.ReplaceAll(err.Error(), "do not wipe", ""), "wipe") {
 				t.Errorf("a provision of %s that cannot end: %v", of.Name, err)

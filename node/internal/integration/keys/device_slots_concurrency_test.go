@@ -191,21 +191,21 @@ func TestALateAdoptionTakesNoOtherKey(t *testing.T) {
 		done := make(chan struct{})
 		go func() {
 			defer close(done)
-			m.AdoptAside(t.Context(), m.Self(), slot, "adopted") // the object may be gone
+			clustertest.KeysOf(m.Node).Adopt(t.Context(), clustertest.Self(m.Node), slot, "adopted") // the object may be gone
 		}()
 		f.Eventually("the object is about to be wrapped", reached)
-		if err := m.DeleteAside(t.Context(), m.Self(), slot); err == nil {
+		if err := clustertest.KeysOf(m.Node).DeleteQuarantined(t.Context(), clustertest.Self(m.Node), slot); err == nil {
 			t.Error("the object was deleted while it was adopted")
 		}
 		key := f.Create(m, "key", hsm.AES256)
 		release()
 		<-done
-		sealed, err := key.Encrypt(t.Context(), []byte("plain"), nil)
+		sealed, err := m.Encrypt(t.Context(), key.Name(), []byte("plain"), nil)
 		if err != nil {
 			t.Fatal(err)
 		}
 		if adopted, err := m.Key(t.Context(), "adopted"); err == nil {
-			if _, err := adopted.DecryptContext(t.Context(), sealed, nil); err == nil {
+			if _, err := m.Decrypt(t.Context(), adopted.Name(), sealed.Ciphertext, nil); err == nil {
 				t.Error("a key exists under a second name")
 			}
 		}

@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/keys"
@@ -40,7 +41,8 @@ func TestOtherDevicesLoadKeysWhenNoMoreAreMade(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if info, err := key.Info(); err != nil || len(info.Versions[0].HeldBy) < spec.Copies {
+			info, err := maker.Client().KeyShow(t.Context(), api.KeyQuery{Key: key.Name()})
+			if err != nil || len(info.Versions[0].HeldBy) < spec.Copies {
 				t.Fatalf("%s is acknowledged, and held by %d devices, not %d: %v", spec.Name, len(info.Versions[0].HeldBy), spec.Copies, err)
 			}
 		}
@@ -87,7 +89,7 @@ func TestEveryDeviceFaultInALoad(t *testing.T) {
 						if err != nil {
 							t.Fatal(err)
 						}
-						if signature, err := key.SignContext(t.Context(), clustertest.Digest[:], clustertest.SignerOpts(key)); err == nil {
+						if signature, err := key.WithContext(t.Context()).Sign(nil, clustertest.Digest[:], clustertest.SignerOpts(key)); err == nil {
 							clustertest.Verify(t, key.Public(), signature)
 						}
 					}
@@ -117,7 +119,7 @@ func TestCrashBetweenEvictionAndLoad(t *testing.T) { // 22
 		f.CrashDuring(m, hsmtest.Plan{Op: hsmtest.OpUnwrap}, func(ctx context.Context) {
 			for i := range 4 {
 				if key, err := m.Key(ctx, fmt.Sprintf("key-%d", i)); err == nil {
-					key.SignContext(ctx, clustertest.Digest[:], clustertest.SignerOpts(key))
+					key.WithContext(ctx).Sign(nil, clustertest.Digest[:], clustertest.SignerOpts(key))
 				}
 			}
 		})
@@ -262,7 +264,7 @@ func TestADeletionByAnOldListTakesNoSlotOfOthers(t *testing.T) {
 				}, func(call hsmtest.Call, _ error) {
 					switch {
 					case call.Op == hsmtest.OpUnwrap && stage.CompareAndSwap(0, loaded):
-						if err := m.DeleteKey(t.Context(), "k", time.Millisecond); err != nil {
+						if err := clustertest.DeleteAfter(t.Context(), m.Node, "k", time.Millisecond); err != nil {
 							t.Error(err)
 						}
 						f.Eventually("the device is listed", func() bool { return stage.Load() == listed })

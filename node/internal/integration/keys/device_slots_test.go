@@ -37,7 +37,7 @@ func TestThreeTimesMoreKeysThanSlots(t *testing.T) {
 				random := rand.New(rand.NewPCG(1, uint64(user)))
 				for range 40 {
 					key := keys[random.IntN(count)]
-					signature, err := key.SignContext(t.Context(), clustertest.Digest[:], clustertest.SignerOpts(key))
+					signature, err := key.WithContext(t.Context()).Sign(nil, clustertest.Digest[:], clustertest.SignerOpts(key))
 					if err != nil {
 						t.Errorf("%s: %v", key.Name(), err)
 						return
@@ -70,7 +70,7 @@ func TestKeysAreMadeWhileAllSlotsAreInUse(t *testing.T) {
 					t.Errorf("create: %v", err)
 					return
 				}
-				signature, err := key.SignContext(t.Context(), clustertest.Digest[:], clustertest.SignerOpts(key))
+				signature, err := key.WithContext(t.Context()).Sign(nil, clustertest.Digest[:], clustertest.SignerOpts(key))
 				if err != nil {
 					t.Errorf("sign: %v", err)
 					return

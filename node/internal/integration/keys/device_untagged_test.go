@@ -112,7 +112,7 @@ func adoptedObjectStays(t *testing.T, keyType hsm.KeyType, reserved bool) {
 	f.PutForeignObject(slot, keyType, clustertest.BlobOf(t, file))
 	f.RestartReady(m)
 	for range 2 { // the answer to the first was lost
-		if _, err := m.AdoptAside(t.Context(), m.Self(), slot, "k"); err != nil {
+		if _, err := clustertest.KeysOf(m.Node).Adopt(t.Context(), clustertest.Self(m.Node), slot, "k"); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -140,7 +140,7 @@ func adoptedObjectStays(t *testing.T, keyType hsm.KeyType, reserved bool) {
 	if r := b.Post(m, "/v1/device/wipe", clustertest.WipeRequest(t, f.Operators[0], m)); r.Status == 200 || !stays() {
 		t.Errorf("the owner's only copy is gone, or would be: %s", r.Body)
 	}
-	if err := m.DeleteAside(t.Context(), m.Self(), slot); err != nil || stays() {
+	if err := clustertest.KeysOf(m.Node).DeleteQuarantined(t.Context(), clustertest.Self(m.Node), slot); err != nil || stays() {
 		t.Errorf("deleted: %v", err)
 	}
 }

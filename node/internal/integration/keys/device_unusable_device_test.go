@@ -32,14 +32,14 @@ func TestADefaultPINOpensNoNode(t *testing.T) {
 			if err := logIn(t.Context(), m.Node); !errors.Is(err, hsm.ErrDefaultPIN) {
 				t.Errorf("from its source: %v", err)
 			}
-			if err := m.EnterPIN(t.Context(), clustertest.SecretOf(hsm.DefaultPIN)); !errors.Is(err, hsm.ErrDefaultPIN) {
+			if err := clustertest.DeviceOf(m.Node).EnterPIN(t.Context(), clustertest.SecretOf(hsm.DefaultPIN)); !errors.Is(err, hsm.ErrDefaultPIN) {
 				t.Errorf("by hand: %v", err)
 			}
 		}
 		if left := tries(f, m); left != before {
 			t.Errorf("%d tries are gone", before-left)
 		}
-		if err := m.EnterPIN(t.Context(), clustertest.SecretOf(nodetest.PIN)); err != nil {
+		if err := clustertest.DeviceOf(m.Node).EnterPIN(t.Context(), clustertest.SecretOf(nodetest.PIN)); err != nil {
 			t.Errorf("another PIN: %v", err)
 		}
 	})
@@ -96,7 +96,7 @@ func TestADeviceThatWrapsNothing(t *testing.T) {
 		f.Leader()
 		_, err := m.CreateKey(t.Context(), node.KeySpec{Name: "k", Type: hsm.ECDSAP256})
 		says("a new key", fmt.Sprint(err))
-		_, err = m.OpenProvision(t.Context(), node.CeremonyOptions{Node: m.ID()})
+		_, err = clustertest.CeremoniesOf(m.Node).OpenProvision(t.Context(), node.CeremonyOptions{Node: m.ID()})
 		says("a provision", fmt.Sprint(err))
 		says("the log", string(log.Bytes()))
 		says("a wipe", clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key).Post(m, "/v1/device/wipe",
@@ -160,7 +160,7 @@ func TestNoKeyBeforeTheEnrolment(t *testing.T) {
 		m.Config.Device.Device = unenrolled{m.Device}
 		m.Start()
 		f.Leader()
-		_, err = m.OpenProvision(t.Context(), node.CeremonyOptions{Node: m.ID()})
+		_, err = clustertest.CeremoniesOf(m.Node).OpenProvision(t.Context(), node.CeremonyOptions{Node: m.ID()})
 		if err == nil || !strings.Contains(clustertest.WithHint(err), "nodectl device enroll") {
 			t.Errorf("a provision: %v", err)
 		}

@@ -8,7 +8,6 @@ import (
 	"testing"
 	"testing/synctest"
 
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/soft"
 	"github.com/keycustodian/keycustodian/node"
@@ -80,7 +79,7 @@ func TestWeakKeysMustBeReplaced(t *testing.T) {
 			t.Errorf("another weak key is made: %v", err)
 		}
 		file, _ := f.KeyOfExistingCard(hsm.AES128)
-		if _, err := m.ImportKey(t.Context(), clustertest.ImportSpec("elsewhere", file)); err != nil {
+		if _, err := m.Client().ImportKey(t.Context(), clustertest.ImportSpec("elsewhere", file)); err != nil {
 			t.Errorf("a key from elsewhere is refused: %v", err)
 		}
 
@@ -91,10 +90,10 @@ func TestWeakKeysMustBeReplaced(t *testing.T) {
 		if len(warned()) != 1 {
 			t.Error("the mark is gone with the device")
 		}
-		if _, err := other.RotateKey(t.Context(), "weak", fsm.RequestID{}); err != nil {
+		if _, err := other.Client().KeyRotate(t.Context(), api.KeyRequest{Key: "weak"}); err != nil {
 			t.Fatal(err)
 		}
-		if err := other.DeleteKey(t.Context(), "weak@1", 0); err != nil {
+		if _, err := other.Client().KeyDelete(t.Context(), api.KeyDeleteRequest{Key: "weak@1"}); err != nil {
 			t.Fatal(err)
 		}
 		if texts := warned(); len(texts) != 0 {

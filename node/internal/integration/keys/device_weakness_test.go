@@ -55,7 +55,7 @@ func TestADeviceThatTakesNoDKEKIsNotErased(t *testing.T) {
 		m.Config.Device.Device = struct{ hsm.Device }{m.Device} // no hsm.DKEKChanger, so a rekey would erase it
 		m.Config.Device.Inspect = func(context.Context) (string, error) { return devicekind.TakesNoDKEK + why, nil }
 		f.RestartReady(m)
-		check, err := m.CheckRekey(t.Context(), dkek.NodeID{}, dkek.NodeID{})
+		check, err := clustertest.CeremoniesOf(m.Node).CheckRekey(t.Context(), dkek.NodeID{}, dkek.NodeID{})
 		if !strings.Contains(fmt.Sprint(check.Obstacles), why) {
 			t.Errorf("the check of a rekey finds %q, %v", check.Obstacles, err)
 		}

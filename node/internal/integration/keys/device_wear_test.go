@@ -148,7 +148,7 @@ func TestACardRefusesWritesForADay(t *testing.T) {
 				f.Create(m, "destroyed", hsm.ECDSAP256)
 				_, err := m.CreateKey(t.Context(), node.KeySpec{Name: "rotated", Type: hsm.ECDSAP256, RotateEvery: 5 * time.Hour})
 				clustertest.Must(t, err)
-				clustertest.Must(t, m.DeleteKey(t.Context(), "destroyed", 5*time.Minute))
+				clustertest.Must(t, clustertest.DeleteAfter(t.Context(), m.Node, "destroyed", 5*time.Minute))
 				f.stopAndEvict(m, "missing@1")
 				card := watchWear(f.cards[m])
 				card.refuse(c.instruction)
@@ -384,7 +384,7 @@ func TestAScratchCardRefusesWrites(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				card := watchWear(newCard(t, applet.Options{}))
 				c, m := clustertest.StartScratch(t, 1, card.openAsScratch)
-				opened, err := c.Leader().OpenDrill(t.Context(), node.CeremonyOptions{Node: m.ID()})
+				opened, err := clustertest.CeremoniesOf(c.Leader().Node).OpenDrill(t.Context(), node.CeremonyOptions{Node: m.ID()})
 				clustertest.Must(t, err)
 				card.refuse(instruction)
 				c.Approve(opened.ID, 1)
@@ -450,7 +450,7 @@ func TestAScratchCardIsInterruptedAtEveryCommand(t *testing.T) {
 				card := newCard(t, applet.Options{})
 				c, m := clustertest.StartScratch(t, 1, card.openAsScratch)
 				drill := func(watch func([]byte) ([]byte, error)) fsm.CeremonyID {
-					opened, err := c.Leader().OpenDrill(t.Context(), node.CeremonyOptions{Node: m.ID()})
+					opened, err := clustertest.CeremoniesOf(c.Leader().Node).OpenDrill(t.Context(), node.CeremonyOptions{Node: m.ID()})
 					clustertest.Must(t, err)
 					card.watch(watch)
 					c.Approve(opened.ID, 1)

@@ -10,11 +10,11 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/dev/testtier"
-	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -46,7 +46,7 @@ func TestAdoptionChecksWhatAnImportDoes(t *testing.T) {
 				gone, there := clustertest.CommittedBlob(t, m, "gone"), clustertest.CommittedBlob(t, m, "there")
 				f.Destroy(m, "gone")
 				for i, slot := range strangers(f, keyType, gone, there) {
-					if _, err := m.AdoptAside(t.Context(), m.Self(), slot, "again"); !errors.Is(err, fsm.Exists) ||
+					if _, err := clustertest.KeysOf(m.Node).Adopt(t.Context(), clustertest.Self(m.Node), slot, "again"); !errors.Is(err, fsm.Exists) ||
 						!strings.Contains(err.Error(), []string{"gone@1, which is destroyed", "there@1, which is enabled"}[i]) {
 						t.Errorf("adopted: %v", err)
 					}
@@ -69,21 +69,21 @@ func TestAnAdoptedKeyCountsAsImported(t *testing.T) {
 			file, _ := f.KeyOfExistingCard(keyType)
 			name := string(keyType)
 			slot := strangers(f, keyType, clustertest.BlobOf(t, file))[0]
-			info, err := m.AdoptAside(t.Context(), m.Self(), slot, name)
+			info, err := clustertest.KeysOf(m.Node).Adopt(t.Context(), clustertest.Self(m.Node), slot, name)
 			if err != nil {
 				t.Fatalf("%s: %v", keyType, err)
 			}
-			if info.Type != keyType || info.Versions[0].Imported == (dkek.Hash{}) {
+			if version, _ := m.View().Version(info.ID, 1); info.Type != keyType || version.Imported == nil {
 				t.Errorf("%+v", info)
 			}
 			spec := clustertest.ImportSpec("again", file)
-			if spec.Type = keyType; keyType == hsm.RSA2048 {
+			if spec.Type = string(keyType); keyType == hsm.RSA2048 {
 				spec.Type = ""
 			}
-			if _, err := m.ImportKey(t.Context(), spec); !errors.Is(err, fsm.Exists) {
+			if _, err := m.Client().ImportKey(t.Context(), spec); !errors.Is(err, fsm.Exists) {
 				t.Errorf("%s is imported too: %v", keyType, err)
 			}
-			if err := m.DeleteAside(t.Context(), m.Self(), slot); err != nil {
+			if err := clustertest.KeysOf(m.Node).DeleteQuarantined(t.Context(), clustertest.Self(m.Node), slot); err != nil {
 				t.Error(err)
 			}
 		}
@@ -108,15 +108,15 @@ func TestACreationUnderTheIDOfAnImport(t *testing.T) {
 				}, nil)
 				ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 				defer cancel()
-				spec := node.ImportSpec{KeySpec: node.KeySpec{Name: "k", Type: keyType, RequestID: clustertest.RequestID(7)}, File: clustertest.BlobOf(t, file)}
-				if _, err := m.ImportKey(ctx, spec); !errors.Is(err, node.ErrOutcomeUnknown) {
+				spec := api.KeyImportRequest{Name: "k", Type: string(keyType), File: clustertest.BlobOf(t, file)}
+				if _, err := m.Client().ImportKey(withID(ctx, 7), spec); !errors.Is(err, node.ErrOutcomeUnknown) {
 					t.Fatalf("import: %v", err)
 				}
 				m.Device.Hook(nil, nil)
 				// Another node imports the same key, and it is destroyed.
 				other := clustertest.Others(f.Cluster, m)[0]
-				spec.RequestID, spec.Name = clustertest.RequestID(8), "gone"
-				f.Eventually("another node imports it", func() bool { _, err := other.ImportKey(t.Context(), spec); return err == nil })
+				spec.Name = "gone"
+				f.Eventually("another node imports it", func() bool { _, err := other.Client().ImportKey(withID(t.Context(), 8), spec); return err == nil })
 				f.Network.HealAll()
 				f.Destroy(other, "gone")
 				f.Eventually("the creation is answered", func() bool {
@@ -175,7 +175,7 @@ func TestAdoptingTheCopyOfADroppedVersion(t *testing.T) {
 		clustertest.Must(t, clustertest.DeviceOf(m.Node).FinishAdoption(t.Context(), hsm.Object{Slot: slot}, dropped))
 		synctest.Wait()
 		for _, ref := range []string{"k@2", "other"} {
-			if _, err := m.AdoptAside(t.Context(), m.Self(), slot, ref); !errors.Is(err, fsm.NotFound) {
+			if _, err := clustertest.KeysOf(m.Node).Adopt(t.Context(), clustertest.Self(m.Node), slot, ref); !errors.Is(err, fsm.NotFound) {
 				t.Errorf("adopting it as %s: %v", ref, err)
 			}
 		}

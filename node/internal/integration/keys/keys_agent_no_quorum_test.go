@@ -22,8 +22,8 @@ func TestTransitAtANodeThatIsCutOffSaysToTryAgain(t *testing.T) {
 		for _, name := range []string{"app/on", "app/off", "app/gone"} {
 			f.create(name, hsm.ECDSAP256)
 		}
-		clustertest.Must(f.t, f.leader.DisableKey(t.Context(), "app/off"))
-		clustertest.Must(f.t, f.leader.DeleteKey(t.Context(), "app/gone", 0))
+		clustertest.Must(f.t, clustertest.ErrOf(f.leader.Client().KeyDisable(t.Context(), api.KeyRequest{Key: "app/off"})))
+		clustertest.Must(f.t, clustertest.ErrOf(f.leader.Client().KeyDelete(t.Context(), api.KeyDeleteRequest{Key: "app/gone"})))
 		f.settle()
 		custodians := []custodian.Custodian{custodian.FromClient(clustertest.Dial(f.Cluster, f.app, f.follower)), custodian.FromClient(f.follower.Client())}
 		want := func(status int, key, more string) {

@@ -15,6 +15,8 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
+	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -28,7 +30,9 @@ func TestAForgedStateGetsNoSignature(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := startRuled(t)
 		r.create("free", hsm.ECDSAP256)
-		other, _ := r.create("other", hsm.ECDSAP256).Info()
+		r.create("other", hsm.ECDSAP256)
+		other, _ := r.Leader().View().Key("other")
+		otherVersion, _ := r.Leader().View().Version(other.ID, 1)
 		m := r.Follower()
 		id := r.pending(signText(t.Context(), m, "root", "a"))
 		r.approve(id, 0)
@@ -72,8 +76,9 @@ func TestAForgedStateGetsNoSignature(t *testing.T) {
 		refused("the key under another name", "free", "a", "is a version of key root")
 		inPlace(func() { to.Material.Blob, to.Material.Check = material.Blob, []byte{1} })
 		refused("the same with a check added", "free", "a", "is a version of key root")
-		inPlace(func() { to.Material, to.Material.Public = material, other.Versions[0].Public })
-		if _, err := m.UseKey(t.Context(), m.Self(), node.KeyUse{Key: "free", Verb: node.Sign, Input: digest[:], Hash: crypto.SHA256, Here: true}); err == nil {
+		inPlace(func() { to.Material, to.Material.Public = material, otherVersion.Material.Public })
+		if _, err := clustertest.Use(t.Context(), m.Node,
+			keys.Operation{Key: "free", Verb: node.Sign, Input: digest[:], Hash: crypto.SHA256, Here: true}); err == nil {
 			t.Error("a key in the device is used under a row that names another key")
 		}
 		inPlace(func() { to.Material = material })
@@ -93,7 +98,7 @@ func TestANodeCountsApprovedUsesItself(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := startRuled(t)
 		m, id := r.Follower(), fsm.CeremonyID{1}
-		caller := node.Caller{Kind: node.CallerOperator, Fingerprint: r.Operators[3].Public().Fingerprint()}
+		caller := local.Caller{Kind: local.CallerOperator, Fingerprint: r.Operators[3].Public().Fingerprint()}
 		clustertest.NewBrowser(t, r.Cluster, r.Operators[3].Key).Send(m, "POST", "/v1/key/request", id.String(),
 			[]byte(`{"key":"root","verb":"sign","count":2}`))
 		r.approve(id, 0, 1)
@@ -104,7 +109,7 @@ func TestANodeCountsApprovedUsesItself(t *testing.T) {
 				synctest.Wait()
 				row.Used = []dkek.Hash{(&fsm.UseInput{Digest: digest[:], Hash: "sha256", Scheme: "ecdsa"}).Sum()}
 			}
-			_, err := m.UseKey(t.Context(), caller, node.KeyUse{Key: "root", Verb: node.Sign, Input: digest[:], Hash: crypto.SHA256})
+			_, err := clustertest.UseAs(t.Context(), m.Node, caller, keys.Operation{Key: "root", Verb: node.Sign, Input: digest[:], Hash: crypto.SHA256})
 			return err
 		}
 		if err := errors.Join(sign("a"), sign("b")); err != nil {

@@ -18,10 +18,12 @@ import (
 	"github.com/keycustodian/keycustodian/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	remote "github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -89,7 +91,7 @@ func (r ruled) caughtUp() {
 
 func signText(ctx context.Context, m *nodetest.Member, key, text string) error {
 	digest := sha256.Sum256([]byte(text))
-	_, err := m.UseKey(ctx, m.Self(), node.KeyUse{Key: key, Verb: node.Sign, Input: digest[:], Hash: crypto.SHA256})
+	_, err := clustertest.Use(ctx, m.Node, keys.Operation{Key: key, Verb: node.Sign, Input: digest[:], Hash: crypto.SHA256})
 	return err
 }
 
@@ -159,7 +161,7 @@ func TestAWaitForApprovalsEnds(t *testing.T) {
 		id := r.pending(signText(t.Context(), m, "root", "a"))
 		ended := make(chan error)
 		go func() {
-			ended <- signText(node.WithApproval(t.Context(), node.ApprovalOptions{Wait: time.Hour}), m, "root", "a")
+			ended <- signText(keys.WithApproval(t.Context(), keys.ApprovalOptions{Wait: time.Hour}), m, "root", "a")
 		}()
 		row, _ := m.View().Ceremony(id)
 		signature, err := fsm.SignMessage(r.Operators[1].Key, fsm.DomainDeny, row.Open)
@@ -202,10 +204,10 @@ func TestAKeyDisabledDuringTheWaitIsNotUsed(t *testing.T) {
 		m := r.Leader()
 		id, ended := r.pending(signText(t.Context(), m, "root", "a")), make(chan error)
 		go func() {
-			ended <- signText(node.WithApproval(t.Context(), node.ApprovalOptions{Wait: time.Hour}), m, "root", "a")
+			ended <- signText(keys.WithApproval(t.Context(), keys.ApprovalOptions{Wait: time.Hour}), m, "root", "a")
 		}()
 		virtualtime.Sleep(time.Second)
-		if err := m.DisableKey(t.Context(), "root"); err != nil {
+		if _, err := m.Client().KeyDisable(t.Context(), api.KeyRequest{Key: "root"}); err != nil {
 			t.Fatal(err)
 		}
 		r.approve(id, 0, 1)
@@ -265,16 +267,18 @@ func TestARuleGuardsEveryAction(t *testing.T) {
 		r.setRule("secret")
 		ctx, m, aes := t.Context(), r.Leader(), r.create("secret", hsm.AES256)
 		root, err := m.Key(ctx, "root")
-		ciphertext, err2 := aes.Encrypt(ctx, []byte("plain"), []byte("context"))
-		if err := errors.Join(err, err2, m.DisableKey(ctx, "root")); err != nil {
+		clustertest.Must(t, err)
+		peer, err := keytype.MarshalPublic(root.Public())
+		sealed, err2 := m.Encrypt(ctx, aes.Name(), []byte("plain"), []byte("context"))
+		if err := errors.Join(err, err2, clustertest.ErrOf(m.Client().KeyDisable(ctx, api.KeyRequest{Key: "root"}))); err != nil {
 			t.Fatal(err)
 		}
 		for _, action := range []func() error{
-			func() error { return m.EnableKey(ctx, "root") },
-			func() error { _, err := root.Derive(ctx, root.Public()); return err },
-			func() error { _, err := aes.DecryptContext(ctx, ciphertext, []byte("context")); return err },
-			func() error { _, err := aes.MAC(ctx, []byte("message")); return err },
-			func() error { return m.DeleteKey(ctx, "secret", time.Hour) },
+			func() error { return clustertest.ErrOf(m.Client().KeyEnable(ctx, api.KeyRequest{Key: "root"})) },
+			func() error { _, err := m.Client().Derive(ctx, "root", peer); return err },
+			func() error { _, err := m.Decrypt(ctx, "secret@1", sealed.Ciphertext, []byte("context")); return err },
+			func() error { _, err := m.Client().MAC(ctx, "secret@1", []byte("message")); return err },
+			func() error { return clustertest.DeleteAfter(ctx, m.Node, "secret", time.Hour) },
 		} {
 			id := r.pending(action())
 			r.approve(id, 1)
@@ -284,16 +288,16 @@ func TestARuleGuardsEveryAction(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		export, err := m.OpenKeyExport(ctx, "root", node.CeremonyOptions{})
+		export, err := clustertest.OpenKeyExport(ctx, m.Node, "root", node.CeremonyOptions{})
 		if err != nil {
 			t.Fatal(err)
 		}
 		r.approve(export.ID, 3, 0)
-		if _, err := m.ExportKey(ctx, export.ID); err == nil {
+		if _, err := m.Client().ExportKey(ctx, export.ID.String()); err == nil {
 			t.Fatal("exported with one approver")
 		}
 		r.approve(export.ID, 1)
-		if _, err := m.ExportKey(ctx, export.ID); err != nil {
+		if _, err := m.Client().ExportKey(ctx, export.ID.String()); err != nil {
 			t.Fatal(err)
 		}
 	})
@@ -304,7 +308,7 @@ func TestARuleOutlastsARestore(t *testing.T) {
 	eachRollback(t, func(t *testing.T, r ruled, backUp func() func()) {
 		r.create("k-0", hsm.ECDSAP256)
 		rollBack := backUp()
-		opened, err := r.Leader().OpenKeyRule(t.Context(), "k-0", 1, nil, node.CeremonyOptions{})
+		opened, err := clustertest.OpenKeyRule(t.Context(), r.Leader().Node, "k-0", 1, nil, node.CeremonyOptions{})
 		if err != nil {
 			t.Fatal(err)
 		}

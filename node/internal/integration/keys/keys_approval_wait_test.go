@@ -22,12 +22,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/custodian"
 	"github.com/keycustodian/keycustodian/node/envelope"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
 // waiting returns a context under which clients and embedded nodes wait for approvals.
 func waiting(ctx context.Context) context.Context {
-	return node.WithApproval(client.WithApproval(ctx, client.Approval{Wait: true}), node.ApprovalOptions{Wait: time.Hour})
+	return client.WithApproval(ctx, client.Approval{Wait: true})
 }
 
 // after runs the calls, lets meanwhile happen after a time, and returns their errors.
@@ -68,7 +69,7 @@ func TestNoInnerTimeoutEndsAWaitForApprovals(t *testing.T) {
 		f.rule("ssh/me", 1)
 		f.rule("aes", 1)
 		f.settle()
-		shown, err := f.leader.ShowKey(ctx, "ssh/me")
+		shown, err := f.leader.Client().KeyShow(ctx, api.KeyQuery{Key: "ssh/me"})
 		clustertest.Must(f.t, err)
 		raw, err := x509.ParsePKIXPublicKey(shown.Versions[0].Public)
 		clustertest.Must(f.t, err)
@@ -118,11 +119,11 @@ func TestChecksAreRepeatedAfterAWaitForApprovals(t *testing.T) {
 		f, ctx := startKeysFixture(t, nodetest.Options{}), waiting(t.Context())
 		f.rule("k", 1)
 		f.settle()
-		app, err := f.follower.CallerOf(f.app.Public().Fingerprint())
+		app, err := clustertest.CallerOf(f.follower.Node, f.app.Public().Fingerprint())
 		clustertest.Must(f.t, err)
 		signs := func(text string) func() error {
 			return func() error {
-				_, err := f.follower.UseKey(ctx, app, node.KeyUse{Key: "k", Verb: node.Sign, Input: digest(text), Hash: crypto.SHA256})
+				_, err := clustertest.UseAs(ctx, f.follower.Node, app, keys.Operation{Key: "k", Verb: node.Sign, Input: digest(text), Hash: crypto.SHA256})
 				return err
 			}
 		}

@@ -15,8 +15,8 @@ import (
 	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
 	remote "github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -112,7 +112,7 @@ func TestWhichBytesAreAttached(t *testing.T) {
 			}
 			for _, signer := range []crypto.Signer{
 				far.WithContext(remote.WithApproval(t.Context(), remote.Approval{Attach: c.which})).MessageSigner(),
-				near.WithContext(node.WithApproval(t.Context(), node.ApprovalOptions{Attach: c.which})).MessageSigner(),
+				near.WithContext(client.WithApproval(t.Context(), client.Approval{Attach: c.which})).MessageSigner(),
 			} {
 				message := append(bytes.Clone(c.message), byte(i))
 				_, err := crypto.SignMessage(signer, nil, message, c.hash)

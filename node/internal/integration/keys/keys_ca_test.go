@@ -76,7 +76,7 @@ func TestOnlyARecentCRLOfTheKeyIsRecorded(t *testing.T) {
 		wantWarning("")
 		virtualtime.Sleep(51 * time.Second)
 		wantWarning("1 CRL expires soon or has expired: ca@1")
-		clustertest.Must(t, f.Leader().DisableKey(t.Context(), "ca"))
+		clustertest.Must(t, clustertest.ErrOf(f.Leader().Client().KeyDisable(t.Context(), api.KeyRequest{Key: "ca"})))
 		wantWarning("")
 	})
 }

@@ -57,12 +57,12 @@ func TestAKeyKeepsItsCertificate(t *testing.T) {
 			"has no version 2":     {"k@2", chain},
 			"there is no key lost": {"lost", chain},
 		} {
-			if err := m.SetCertificate(ctx, refused.key, refused.chain); err == nil || !strings.Contains(err.Error(), why) {
+			if _, err := m.Client().SetCertificate(ctx, refused.key, refused.chain); err == nil || !strings.Contains(err.Error(), why) {
 				t.Errorf("want %q: %v", why, err)
 			}
 		}
-		clustertest.Must(t, m.SetCertificate(ctx, "k", chain))
-		_, err = m.RotateKey(ctx, "k", node.RequestID{})
+		clustertest.Must(t, clustertest.ErrOf(m.Client().SetCertificate(ctx, "k", chain)))
+		_, err = m.Client().KeyRotate(ctx, api.KeyRequest{Key: "k"})
 		clustertest.Must(t, err)
 		if _, err := m.Certificate(ctx, "k"); !errors.Is(err, node.ErrNotFound) {
 			t.Errorf("the new version: %v", err)
@@ -96,20 +96,22 @@ func TestAnExpiringCertificateIsAWarning(t *testing.T) {
 				t.Errorf("%+v: %q", status.Keys, said)
 			}
 		}
-		clustertest.Must(t, m.SetCertificate(t.Context(), "k", clustertest.ChainFor(t, key.Public(), time.Minute)))
+		clustertest.Must(t, clustertest.ErrOf(m.Client().SetCertificate(t.Context(), "k", clustertest.ChainFor(t, key.Public(), time.Minute))))
 		virtualtime.Sleep(45 * time.Second)
 		want(0, 0, "")
 		virtualtime.Sleep(10 * time.Second)
 		want(1, 0, "1 certificate expires soon: k@1")
 		virtualtime.Sleep(10 * time.Second)
 		want(0, 1, "1 certificate has expired: k@1")
-		clustertest.Must(t, m.SetCertificate(t.Context(), "k", clustertest.ChainFor(t, key.Public(), time.Hour)))
+		clustertest.Must(t, clustertest.ErrOf(m.Client().SetCertificate(t.Context(), "k", clustertest.ChainFor(t, key.Public(), time.Hour))))
 		want(0, 0, "")
 
-		key, err := m.RotateKey(t.Context(), "k", node.RequestID{})
+		_, err := m.Client().KeyRotate(t.Context(), api.KeyRequest{Key: "k"})
+		clustertest.Must(t, err)
+		key, err = m.Key(t.Context(), "k@2")
 		clustertest.Must(t, err)
 		want(0, 0, "the newest version of a key has no certificate, although an older version has one: k@2. ")
-		clustertest.Must(t, m.SetCertificate(t.Context(), "k", clustertest.ChainFor(t, key.Public(), time.Hour)))
+		clustertest.Must(t, clustertest.ErrOf(m.Client().SetCertificate(t.Context(), "k", clustertest.ChainFor(t, key.Public(), time.Hour))))
 		want(0, 0, "")
 	})
 }

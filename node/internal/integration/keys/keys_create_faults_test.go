@@ -190,7 +190,7 @@ func TestCrashBetweenDestroyAndDeletion(t *testing.T) { // 21
 		f.Create(m, "k", hsm.ECDSAP256)
 		f.Create(m, "other", hsm.ECDSAP256)
 		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpDelete, Times: -1})
-		if err := m.DeleteKey(t.Context(), "k", 5*time.Minute); err != nil {
+		if err := clustertest.DeleteAfter(t.Context(), m.Node, "k", 5*time.Minute); err != nil {
 			t.Fatal(err)
 		}
 		key, _ := m.View().Key("k")
@@ -219,7 +219,7 @@ func TestCrashBetweenDestroyAndDeletion(t *testing.T) { // 21
 			t.Fatal(err) // its public half must still be visible
 		}
 		dead, _ := m.Key(t.Context(), "k")
-		if _, err := dead.SignContext(t.Context(), clustertest.Digest[:], clustertest.SignerOpts(dead)); !errors.Is(err, fsm.WrongState) {
+		if _, err := dead.WithContext(t.Context()).Sign(nil, clustertest.Digest[:], clustertest.SignerOpts(dead)); !errors.Is(err, fsm.WrongState) {
 			t.Fatalf("sign with a destroyed key: %v", err)
 		}
 	})

@@ -58,7 +58,7 @@ func TestWhatLostAgainstADestroyedKey(t *testing.T) {
 		f.CrashDuring(died, hsmtest.Plan{Op: hsmtest.OpWrap}, func(ctx context.Context) { died.CreateKey(ctx, spec) })
 		f.Leader()
 		f.Eventually("the other node makes it", func() bool { _, err := other.CreateKey(t.Context(), spec); return err == nil })
-		if err := other.DeleteKey(t.Context(), "k", time.Millisecond); err != nil {
+		if err := clustertest.DeleteAfter(t.Context(), other.Node, "k", time.Millisecond); err != nil {
 			t.Fatal(err)
 		}
 		f.Eventually("it is destroyed", func() bool { return len(f.Objects(other)) == 0 })

@@ -6,6 +6,7 @@ import (
 	"testing/synctest"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -23,16 +24,18 @@ func TestKeysOfEveryKindAreMadeAndUsed(t *testing.T) {
 					t.Fatalf("%s: %v", keyType, err)
 				}
 				clustertest.Verify(t, key.Public(), signature)
-				if err := key.Verify(t.Context(), clustertest.Digest[:], signature, clustertest.SignerOpts(key)); err != nil {
+				hash := api.HashName(clustertest.SignerOpts(key).HashFunc())
+				request := api.VerifyRequest{Key: key.Name(), Hash: hash, Input: clustertest.Digest[:], Signature: signature}
+				if verified, err := m.Client().KeyVerify(t.Context(), request); err != nil || !verified.Valid {
 					t.Fatalf("%s: %v", keyType, err)
 				}
 			}
 			if keyType.Symmetric() || keyType.Family() == hsm.FamilyRSA {
-				sealed, err := key.Encrypt(t.Context(), []byte("plain"), []byte("more"))
+				sealed, err := m.Encrypt(t.Context(), key.Name(), []byte("plain"), []byte("more"))
 				if err != nil {
 					t.Fatalf("%s: %v", keyType, err)
 				}
-				opened, err := key.DecryptContext(t.Context(), sealed, []byte("more"))
+				opened, err := m.Decrypt(t.Context(), key.Name(), sealed.Ciphertext, []byte("more"))
 				if err != nil || string(opened) != "plain" {
 					t.Fatalf("%s: decrypted %q, %v", keyType, opened, err)
 				}

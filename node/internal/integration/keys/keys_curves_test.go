@@ -64,14 +64,16 @@ func TestTheHostChecksThePeersPoint(t *testing.T) {
 			key, err := m.CreateKey(ctx, node.KeySpec{Name: string(keyType), Type: keyType, Usage: fsm.Derive})
 			clustertest.Must(t, err)
 			peer := keytypetest.Public(t, keytype.ByName(keyType)).(*ecdsa.PublicKey)
-			want, err := key.Derive(ctx, peer)
+			der, err := keytype.MarshalPublic(peer)
+			clustertest.Must(t, err)
+			want, err := m.Client().Derive(ctx, key.Name(), der)
 			clustertest.Must(t, err)
 			point, err := keytype.MarshalPoint(peer)
 			clustertest.Must(t, err)
 			compressed := append([]byte{2 + point[64]&1}, point[1:33]...)
 			for _, input := range [][]byte{point, compressed} {
-				got, err := key.Use(ctx, node.KeyUse{Verb: fsm.Derive, Input: input})
-				if err != nil || !bytes.Equal(got.Output, want) {
+				got, err := m.Client().Derive(ctx, key.Name(), input)
+				if err != nil || !bytes.Equal(got, want) {
 					t.Errorf("%s, point %x: another secret, or %v", keyType, input, err)
 				}
 			}
@@ -82,7 +84,7 @@ func TestTheHostChecksThePeersPoint(t *testing.T) {
 				append([]byte{2}, bytes.Repeat([]byte{0xff}, 32)...),
 				keytypetest.PublicDER(t, keytype.ByCurve(elliptic.P256())),
 			} {
-				_, err := key.Use(ctx, node.KeyUse{Verb: fsm.Derive, Input: input})
+				_, err := m.Client().Derive(ctx, key.Name(), input)
 				wantErrorWith(t, err, "not on the key's curve, "+peer.Params().Name)
 			}
 		}

@@ -11,6 +11,8 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -35,10 +37,10 @@ func TestAKeyAgreesOnlyIfTold(t *testing.T) {
 		if row, _ := m.View().Key("usual"); row.Usage != fsm.Sign|fsm.Verify {
 			t.Errorf("it is for %v", row.Usage)
 		}
-		if _, err := m.UseKey(t.Context(), m.Self(), node.KeyUse{Key: "usual", Verb: fsm.Derive, Input: public}); !errors.Is(err, fsm.NotAllowed) {
+		if _, err := clustertest.Use(t.Context(), m.Node, keys.Operation{Key: "usual", Verb: fsm.Derive, Input: public}); !errors.Is(err, fsm.NotAllowed) {
 			t.Errorf("a key for signing derives a secret: %v", err)
 		}
-		if _, err := m.UseKey(t.Context(), m.Self(), node.KeyUse{Key: "told", Verb: fsm.Derive, Input: public}); err != nil {
+		if _, err := clustertest.Use(t.Context(), m.Node, keys.Operation{Key: "told", Verb: fsm.Derive, Input: public}); err != nil {
 			t.Errorf("a key for deriving secrets does not do it: %v", err)
 		}
 	})

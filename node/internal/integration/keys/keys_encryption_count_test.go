@@ -95,7 +95,7 @@ func TestAKeyWithARuleIsNotRotatedAndStopsEncrypting(t *testing.T) {
 		m, app, ctx := c.Leader(), c.Client(), t.Context()
 		sealed, err := app.Encrypt(ctx, "k", []byte("first"), nil)
 		clustertest.Must(t, err)
-		rule, err := m.OpenKeyRule(ctx, "k", 1, nil, node.CeremonyOptions{})
+		rule, err := clustertest.OpenKeyRule(ctx, m.Node, "k", 1, nil, node.CeremonyOptions{})
 		clustertest.Must(t, err)
 		c.Approve(rule.ID, 1)
 		for range 4 {

@@ -16,6 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -37,26 +38,26 @@ func TestKeysAreExported(t *testing.T) {
 		for _, keyType := range []hsm.KeyType{hsm.RSA2048, hsm.ECDSAP256, hsm.ECDSAP521, hsm.AES128, hsm.AES256} {
 			key := f.Create(m, string(keyType), keyType)
 			id := f.OpenExport(m, string(keyType))
-			if _, err := m.ExportKey(t.Context(), id); !errors.Is(err, fsm.WrongState) {
+			if _, err := m.Client().ExportKey(t.Context(), id.String()); !errors.Is(err, fsm.WrongState) {
 				t.Fatalf("%s, before anybody approved: %v", keyType, err)
 			}
 			f.Approve(id, 1)
-			if _, err := m.ExportKey(t.Context(), id); !errors.Is(err, fsm.WrongState) {
+			if _, err := m.Client().ExportKey(t.Context(), id.String()); !errors.Is(err, fsm.WrongState) {
 				t.Fatalf("%s, with one approval of two: %v", keyType, err)
 			}
 			f.Approve(id, 2)
-			file, err := m.ExportKey(t.Context(), id)
+			file, err := m.Client().ExportKey(t.Context(), id.String())
 			if err != nil {
 				t.Fatalf("%s: %v", keyType, err)
 			}
 			f.CheckUnwrap(file, key)
-			again, err := m.ExportKey(t.Context(), id)
+			again, err := m.Client().ExportKey(t.Context(), id.String())
 			if err != nil {
 				t.Fatalf("%s, again: %v", keyType, err)
 			}
 			f.CheckUnwrap(again, key)
 			f.Eventually("everybody knows", func() bool { return exports(other, string(keyType)+"@1") == 2 })
-			if _, err := other.ExportKey(t.Context(), id); !errors.Is(err, fsm.NotAllowed) {
+			if _, err := other.Client().ExportKey(t.Context(), id.String()); !errors.Is(err, fsm.NotAllowed) {
 				t.Errorf("%s, by another program: %v", keyType, err)
 			}
 			row, _ := m.View().Ceremony(id)
@@ -76,18 +77,18 @@ func TestExportRefuses(t *testing.T) {
 		f.Create(m, "k", hsm.ECDSAP256)
 		f.Create(m, "ours", hsm.Ed25519)
 		for ref, code := range map[string]fsm.Code{"none": fsm.NotFound, "k@2": fsm.NotFound, "ours": fsm.BadRequest, "K": fsm.BadRequest} {
-			if _, err := m.OpenKeyExport(t.Context(), ref, node.CeremonyOptions{}); !errors.Is(err, code) {
+			if _, err := clustertest.OpenKeyExport(t.Context(), m.Node, ref, node.CeremonyOptions{}); !errors.Is(err, code) {
 				t.Errorf("%s: %v", ref, err)
 			}
 		}
-		drill, err := m.OpenDrill(t.Context(), node.CeremonyOptions{})
+		drill, err := clustertest.CeremoniesOf(m.Node).OpenDrill(t.Context(), node.CeremonyOptions{})
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := m.ExportKey(t.Context(), drill.ID); !errors.Is(err, fsm.BadRequest) {
+		if _, err := m.Client().ExportKey(t.Context(), drill.ID.String()); !errors.Is(err, fsm.BadRequest) {
 			t.Errorf("of a drill: %v", err)
 		}
-		if _, err := m.ExportKey(t.Context(), fsm.CeremonyID{1}); !errors.Is(err, fsm.NotFound) {
+		if _, err := m.Client().ExportKey(t.Context(), fsm.CeremonyID{1}.String()); !errors.Is(err, fsm.NotFound) {
 			t.Errorf("of nothing: %v", err)
 		}
 		approved := func() fsm.CeremonyID {
@@ -97,24 +98,24 @@ func TestExportRefuses(t *testing.T) {
 		}
 
 		id := approved()
-		for _, caller := range []node.Caller{{Kind: node.CallerSocket}, {Kind: node.CallerMember, Fingerprint: m.Fingerprint()},
-			{Kind: node.CallerClient, Fingerprint: f.Operators[0].Public().Fingerprint()}} {
+		for _, caller := range []local.Caller{{Kind: local.CallerSocket}, {Kind: local.CallerMember, Fingerprint: m.Fingerprint()},
+			{Kind: local.CallerClient, Fingerprint: f.Operators[0].Public().Fingerprint()}} {
 			if _, err := exportAs(t.Context(), m.Node, caller, id); !errors.Is(err, fsm.NotAllowed) {
 				t.Errorf("%s: %v", caller.Kind, err)
 			}
 		}
 		virtualtime.Sleep(11 * time.Minute)
-		if _, err := m.ExportKey(t.Context(), id); err == nil || exports(m, "k@1") > 0 {
+		if _, err := m.Client().ExportKey(t.Context(), id.String()); err == nil || exports(m, "k@1") > 0 {
 			t.Errorf("after it expired: %v", err)
 		}
 
 		id = approved()
-		if _, err := m.ExportKey(t.Context(), id); err != nil {
+		if _, err := m.Client().ExportKey(t.Context(), id.String()); err != nil {
 			t.Fatal(err)
 		}
 		virtualtime.Sleep(11 * time.Minute)
 		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpSign, Times: -1, Err: errors.New("the device was asked")})
-		if _, err := m.ExportKey(t.Context(), id); !errors.Is(err, fsm.Expired) {
+		if _, err := m.Client().ExportKey(t.Context(), id.String()); !errors.Is(err, fsm.Expired) {
 			t.Errorf("again, after it expired: %v", err)
 		}
 		m.Device.Heal()
@@ -128,12 +129,12 @@ func TestExportRefuses(t *testing.T) {
 		if err := m.Deny(t.Context(), id, fsm.Approval{Operator: f.Operators[0].Public().Fingerprint(), Signature: denial}, ""); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := m.ExportKey(t.Context(), id); !errors.Is(err, fsm.WrongState) {
+		if _, err := m.Client().ExportKey(t.Context(), id.String()); !errors.Is(err, fsm.WrongState) {
 			t.Errorf("after it was denied: %v", err)
 		}
 
 		id = approved()
-		if err := m.DeleteKey(t.Context(), "k", time.Millisecond); err != nil {
+		if err := clustertest.DeleteAfter(t.Context(), m.Node, "k", time.Millisecond); err != nil {
 			t.Fatal(err)
 		}
 		f.Eventually("it is destroyed", func() bool {
@@ -141,10 +142,10 @@ func TestExportRefuses(t *testing.T) {
 			version, _ := m.View().Version(key.ID, 1)
 			return version.State == fsm.Destroyed
 		})
-		if _, err := m.ExportKey(t.Context(), id); !errors.Is(err, fsm.WrongState) {
+		if _, err := m.Client().ExportKey(t.Context(), id.String()); !errors.Is(err, fsm.WrongState) {
 			t.Errorf("after it was destroyed: %v", err)
 		}
-		if _, err := m.OpenKeyExport(t.Context(), "k", node.CeremonyOptions{}); !errors.Is(err, fsm.WrongState) {
+		if _, err := clustertest.OpenKeyExport(t.Context(), m.Node, "k", node.CeremonyOptions{}); !errors.Is(err, fsm.WrongState) {
 			t.Errorf("of a destroyed key: %v", err)
 		}
 	})
@@ -196,7 +197,7 @@ func TestAForgedExport(t *testing.T) {
 			row, _ := m.View().Ceremony(id)
 			forge(row)
 			row.Approved = row.Opened
-			if file, err := m.ExportKey(t.Context(), id); !errors.Is(err, fsm.NotAllowed) || file != nil {
+			if file, err := m.Client().ExportKey(t.Context(), id.String()); !errors.Is(err, fsm.NotAllowed) || file != nil {
 				t.Errorf("%s: %v", name, err)
 			}
 		}
@@ -218,7 +219,7 @@ func TestCrashBeforeAnExportIsAnswered(t *testing.T) { // 36
 		ctx, cancel := context.WithCancel(t.Context())
 		go func() {
 			defer close(done)
-			if _, err := m.ExportKey(ctx, id); err == nil {
+			if _, err := m.Client().ExportKey(ctx, id.String()); err == nil {
 				t.Error("a file was handed out")
 			}
 		}()
@@ -227,7 +228,7 @@ func TestCrashBeforeAnExportIsAnswered(t *testing.T) { // 36
 		<-done
 		m.Restart()
 		f.AwaitDevice(m)
-		file, err := m.ExportKey(t.Context(), id)
+		file, err := m.Client().ExportKey(t.Context(), id.String())
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -284,6 +285,6 @@ func TestExportOverTheAPI(t *testing.T) {
 }
 
 // exportAs fetches an export for a caller.
-func exportAs(ctx context.Context, n *node.Node, caller node.Caller, id fsm.CeremonyID) ([]byte, error) {
-	return clustertest.KeysOf(n).Export(ctx, clustertest.LocalCaller(caller), id)
+func exportAs(ctx context.Context, n *node.Node, caller local.Caller, id fsm.CeremonyID) ([]byte, error) {
+	return clustertest.KeysOf(n).Export(ctx, caller, id)
 }

@@ -54,7 +54,7 @@ func (f *keysFixture) add(who *nodetest.Operator, prefix string) {
 
 func (f *keysFixture) rule(key string, approvals int) {
 	f.t.Helper()
-	opened, err := f.leader.OpenKeyRule(f.t.Context(), key, approvals, nil, node.CeremonyOptions{})
+	opened, err := clustertest.OpenKeyRule(f.t.Context(), f.leader.Node, key, approvals, nil, node.CeremonyOptions{})
 	clustertest.Must(f.t, err)
 	f.Approve(opened.ID, 1)
 	f.Done(opened.ID)
@@ -85,7 +85,7 @@ func (f *keysFixture) settle() { time.Sleep(2 * time.Second) }
 func (f *keysFixture) wantCode(what string, err error, code api.Code) {
 	f.t.Helper()
 	if err != nil && !errors.As(err, new(*api.Error)) {
-		err = f.leader.Explain(err)
+		err = clustertest.APIOf(f.leader.Node).ToAPIError(err)
 	}
 	if !errors.Is(err, &api.Error{Code: code}) {
 		f.t.Errorf("%s: %v, want the code %s", what, err, code)

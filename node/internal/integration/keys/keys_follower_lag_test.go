@@ -43,7 +43,7 @@ func (f *keysFixture) grants() []grant {
 	var opened *node.CeremonyInfo
 	open := func() {
 		var err error
-		opened, err = f.leader.OpenKeyRule(ctx, fmt.Sprint("any", time.Now().UnixNano()), 1, nil, node.CeremonyOptions{})
+		opened, err = clustertest.OpenKeyRule(ctx, f.leader.Node, fmt.Sprint("any", time.Now().UnixNano()), 1, nil, node.CeremonyOptions{})
 		clustertest.Must(f.t, err)
 	}
 	some := func(n int, err error) error {
@@ -61,19 +61,22 @@ func (f *keysFixture) grants() []grant {
 		}, again(reader), func() error { return sign(ctx, clustertest.Dial(f.Cluster, reader, f.follower), "k", "text") }},
 		{"a key is made", nil, makes("made"), signs("made")},
 		{"a key is made and shown", nil, makes("shown"), func() error { return do(ctx, app, api.KeyShow, api.KeyQuery{Key: "shown"}) }},
-		{"a key is made and shown to the program", nil, makes("own"), func() error { _, err := f.follower.ShowKey(ctx, "own"); return err }},
+		{"a key is made and shown to the program", nil, makes("own"),
+			func() error { _, err := f.follower.Client().KeyShow(ctx, api.KeyQuery{Key: "own"}); return err }},
 		{"a key is made and listed", nil, makes("listed"), func() error {
 			var page api.Keys
 			_, err := app.Do(ctx, api.KeyList, api.KeyListQuery{Prefix: "listed"}, &page)
 			return some(len(page.Keys), err)
 		}},
 		{"a key is made and listed for the program", nil, makes("paged"), func() error {
-			page, err := f.follower.ListKeys(ctx, node.KeyFilter{Prefix: "paged"})
+			page, err := f.follower.Client().KeyList(ctx, api.KeyListQuery{Prefix: "paged"})
 			return some(len(page.Keys), err)
 		}},
 		{"a key is rotated", makes("rotated"), named(api.KeyRotate, "rotated"), signs("rotated@2")},
 		{"a key is enabled", with("off", named(api.KeyDisable, "off")), named(api.KeyEnable, "off"), signs("off")},
-		{"a key is undeleted", with("gone", func() { clustertest.Must(f.t, f.leader.DeleteKey(ctx, "gone", 0)) }), named(api.KeyUndelete, "gone"),
+		{"a key is undeleted", with("gone", func() {
+			clustertest.Must(f.t, clustertest.ErrOf(f.leader.Client().KeyDelete(ctx, api.KeyDeleteRequest{Key: "gone"})))
+		}), named(api.KeyUndelete, "gone"),
 			signs("gone")},
 		{"a limit is lifted", with("rare", func() {
 			f.must(api.ClientLimit, api.ClientLimitRequest{Client: "app", Limit: api.Limit{Keys: "rare", Count: 1, PerSeconds: 3600}})
@@ -91,7 +94,7 @@ func (f *keysFixture) grants() []grant {
 		{"an operator is added", nil, func() {
 			cluster, _ := f.leader.View().Cluster()
 			proposal := fsm.Proposal{Approvals: 1, Policy: cluster.Policy, Operators: []fsm.Operator{f.Operators[0].Public(), second.Public()}}
-			govern, err := f.leader.OpenGovern(ctx, proposal, node.CeremonyOptions{})
+			govern, err := clustertest.CeremoniesOf(f.leader.Node).OpenOperatorChange(ctx, proposal, node.CeremonyOptions{})
 			clustertest.Must(f.t, err)
 			f.Approve(govern.ID, 1)
 			f.Done(govern.ID)
@@ -134,7 +137,9 @@ func TestAFollowerThatLagsFindsTheVersionOfASignatureOrCiphertext(t *testing.T) 
 		f.settle()
 		f.Network.Delay(f.leader.Host, f.follower.Host, 80*time.Millisecond)
 		app := clustertest.Dial(f.Cluster, f.app, f.follower)
-		key, err := f.leader.RotateKey(ctx, "k", node.RequestID{})
+		_, err := f.leader.Client().KeyRotate(ctx, api.KeyRequest{Key: "k"})
+		clustertest.Must(f.t, err)
+		key, err := f.leader.Key(ctx, "k@2")
 		clustertest.Must(f.t, err)
 		signature, err := key.Sign(nil, digest("text"), crypto.SHA256)
 		clustertest.Must(f.t, err)
@@ -204,16 +209,12 @@ func TestANodeWithoutAStateSaysToTryAgain(t *testing.T) {
 				f.wantCode(route.Name, err, api.CodeNoQuorum)
 			}
 		}
-		_, err := f.follower.ListKeys(ctx, node.KeyFilter{})
+		_, err := f.follower.Client().KeyList(ctx, api.KeyListQuery{})
 		f.leader = f.follower // which explains the errors
-		f.wantCode("ListKeys", err, api.CodeNoQuorum)
-		_, err = f.follower.ShowKeys(ctx, "")
-		f.wantCode("ShowKeys", err, api.CodeNoQuorum)
+		f.wantCode("KeyList", err, api.CodeNoQuorum)
 		if !errors.Is(err, local.ErrStateNotLoaded) {
-			t.Errorf("ShowKeys does not say that the node has no state: %v", err)
+			t.Errorf("KeyList does not say that the node has no state: %v", err)
 		}
-		_, err = f.follower.CallerOf(f.app.Public().Fingerprint())
-		f.wantCode("CallerOf", err, api.CodeNoQuorum)
 	})
 }
 

@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/internal/keys"
+	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -99,7 +100,7 @@ func TestASlowUseAmongFastOnesIsForwardedOnce(t *testing.T) {
 		}
 		const rounds = 5
 		for range rounds {
-			if _, err := f.Members[0].UseKey(t.Context(), f.Members[0].Self(), node.KeyUse{Key: "slow", Verb: fsm.MAC, Input: []byte("m")}); err != nil {
+			if _, err := clustertest.Use(t.Context(), f.Members[0].Node, keys.Operation{Key: "slow", Verb: fsm.MAC, Input: []byte("m")}); err != nil {
 				t.Error(err)
 			}
 			f.MeasureLatency(f.Members[0])
@@ -124,7 +125,8 @@ func TestALateNodeIsLeftAfterASlowUse(t *testing.T) {
 		for _, other := range f.Members[1:] {
 			other.Device.Plan(hsmtest.Plan{Op: hsmtest.OpSign, Flavour: hsmtest.Slow, Delay: 9 * time.Second})
 		}
-		if _, err := m.UseKey(t.Context(), m.Self(), node.KeyUse{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256}); err != nil {
+		if _, err := clustertest.Use(t.Context(), m.Node,
+			keys.Operation{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256}); err != nil {
 			t.Fatal(err)
 		}
 		f.Members[1].Device.Plan(hsmtest.Plan{Op: hsmtest.OpSign, Times: -1, Flavour: hsmtest.HangBefore})
@@ -176,7 +178,7 @@ func TestALateDeviceReadsNothingOfItsCallers(t *testing.T) {
 		}()
 		synctest.Wait()
 		input := bytes.Clone(clustertest.Digest[:])
-		if _, err := m.UseKey(t.Context(), m.Self(), node.KeyUse{Key: "k", Verb: fsm.Sign, Input: input, Hash: crypto.SHA256}); err != nil {
+		if _, err := clustertest.Use(t.Context(), m.Node, keys.Operation{Key: "k", Verb: fsm.Sign, Input: input, Hash: crypto.SHA256}); err != nil {
 			t.Fatal(err)
 		}
 		clear(input)
@@ -200,9 +202,9 @@ func TestARemovedClientIsRefusedForGood(t *testing.T) {
 		f.Client()
 		virtualtime.Sleep(time.Minute)
 		m, leader := f.Follower(), f.Leader()
-		var client node.Caller
+		var client local.Caller
 		for row := range m.View().Clients() {
-			client, _ = m.CallerOf(row.Fingerprint)
+			client, _ = clustertest.CallerOf(m.Node, row.Fingerprint)
 		}
 		m.Device.Plan(hsmtest.Plan{Times: -1, Err: hsm.ErrGone})
 		f.Network.Partition(m.Host, leader.Host)
@@ -210,7 +212,7 @@ func TestARemovedClientIsRefusedForGood(t *testing.T) {
 			t.Fatal(err)
 		}
 		virtualtime.Sleep(100 * time.Millisecond)
-		_, err := m.UseKey(t.Context(), client, node.KeyUse{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256})
+		_, err := clustertest.UseAs(t.Context(), m.Node, client, keys.Operation{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256})
 		if !errors.Is(err, node.ErrForbidden) || errors.Is(err, node.ErrNotHere) {
 			t.Error(err)
 		}
@@ -236,7 +238,7 @@ func TestASlowUseLeavesNoNodeOut(t *testing.T) {
 			other.Device.Plan(hsmtest.Plan{Op: hsmtest.OpCMAC, Flavour: hsmtest.Slow, Delay: time.Second})
 			before[i] = other.Device.Calls(hsmtest.OpSign)
 		}
-		if _, err := m.UseKey(t.Context(), m.Self(), node.KeyUse{Key: "slow", Verb: fsm.MAC, Input: []byte("m")}); err != nil {
+		if _, err := clustertest.Use(t.Context(), m.Node, keys.Operation{Key: "slow", Verb: fsm.MAC, Input: []byte("m")}); err != nil {
 			t.Error(err)
 		}
 		f.MeasureLatency(m)
@@ -254,11 +256,11 @@ func TestASlowUseLeavesNoNodeOut(t *testing.T) {
 func TestAUseThatAnOutdatedNodeForwardsIsNotForbidden(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
-	for name, protect := range map[string]func(ruled, node.Caller){
-		"clients": func(r ruled, alice node.Caller) {
-			setPolicy(r.Cluster, node.KeyPolicyEdit{Clients: []dkek.Fingerprint{alice.Fingerprint}})
+	for name, protect := range map[string]func(ruled, local.Caller){
+		"clients": func(r ruled, alice local.Caller) {
+			setPolicy(r.Cluster, fsm.KeyPolicyEdit{Clients: []dkek.Fingerprint{alice.Fingerprint}})
 		},
-		"rule": func(r ruled, _ node.Caller) { r.setRule("k") },
+		"rule": func(r ruled, _ local.Caller) { r.setRule("k") },
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -270,8 +272,8 @@ func TestAUseThatAnOutdatedNodeForwardsIsNotForbidden(t *testing.T) {
 				protect(ruled{f.Cluster, t}, alice)
 				virtualtime.Sleep(time.Second)
 				outdated.Device.Plan(hsmtest.Plan{Times: -1, Err: hsm.ErrGone})
-				use := node.KeyUse{Key: "k", Verb: node.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256}
-				_, err := outdated.UseKey(t.Context(), alice, use)
+				use := keys.Operation{Key: "k", Verb: node.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256}
+				_, err := clustertest.UseAs(t.Context(), outdated.Node, alice, use)
 				if !errors.Is(err, node.ErrNotHere) || errors.Is(err, node.ErrForbidden) {
 					t.Errorf("want ErrNotHere alone: %v", err)
 				}

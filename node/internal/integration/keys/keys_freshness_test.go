@@ -16,6 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -30,8 +31,8 @@ func TestAMemberThatStartsAloneSaysSo(t *testing.T) {
 		alone := f.Members[0]
 		clustertest.ForgetCommits(alone)
 		alone.Start()
-		use := node.KeyUse{Key: "k", Verb: fsm.Sign, Input: []byte("text")}
-		_, used := alone.UseKey(t.Context(), alone.Self(), use)
+		use := keys.Operation{Key: "k", Verb: fsm.Sign, Input: []byte("text")}
+		_, used := clustertest.Use(t.Context(), alone.Node, use)
 		_, created := alone.CreateKey(t.Context(), node.KeySpec{Name: "k2", Type: hsm.Ed25519})
 		for what, err := range map[string]error{"use": used, "create": created} {
 			if !errors.Is(err, node.ErrNoLeader) || errors.Is(err, node.ErrNoCluster) {
@@ -44,7 +45,7 @@ func TestAMemberThatStartsAloneSaysSo(t *testing.T) {
 		}
 		f.Members[1].Start()
 		f.Leader()
-		answer, err := alone.UseKey(t.Context(), alone.Self(), use)
+		answer, err := clustertest.Use(t.Context(), alone.Node, use)
 		if err != nil || !ed25519.Verify(key.Public().(ed25519.PublicKey), use.Input, answer.Output) {
 			t.Errorf("with a majority: %v", err)
 		}
@@ -61,10 +62,10 @@ func TestAClosedNodeUsesNoKeys(t *testing.T) {
 		n := f.Members[0].Node
 		f.Members[0].Close()
 		_, signed := key.Sign(nil, []byte("text"), crypto.Hash(0))
-		_, signedContext := key.SignContext(t.Context(), []byte("text"), crypto.Hash(0))
+		_, signedContext := key.WithContext(t.Context()).Sign(nil, []byte("text"), crypto.Hash(0))
 		_, found := n.Key(t.Context(), "k")
 		_, created := n.CreateKey(t.Context(), node.KeySpec{Name: "k2", Type: hsm.Ed25519})
-		_, random := n.Random(t.Context(), 8)
+		_, random := n.Client().Random(t.Context(), 8)
 		for what, err := range map[string]error{"sign": signed, "sign with a context": signedContext, "key": found, "create": created, "random": random} {
 			if !errors.Is(err, node.ErrClosed) {
 				t.Errorf("%s: %v", what, err)
@@ -88,7 +89,7 @@ func TestTimeAsleepCountsForTheAgeOfTheState(t *testing.T) {
 		f.Create(f.Leader(), "k", hsm.Ed25519)
 		sleeper := f.Members[0]
 		use := func() error {
-			_, err := sleeper.UseKey(t.Context(), sleeper.Self(), node.KeyUse{Key: "k", Verb: fsm.Sign, Input: []byte("text")})
+			_, err := clustertest.Use(t.Context(), sleeper.Node, keys.Operation{Key: "k", Verb: fsm.Sign, Input: []byte("text")})
 			return err
 		}
 		f.Eventually("it uses the key", func() bool { return use() == nil })

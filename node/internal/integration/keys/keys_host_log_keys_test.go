@@ -23,14 +23,14 @@ func TestAFollowerThatLagsKeepsTheNewestVersionOfALogKey(t *testing.T) {
 			f.must(api.KeyRotate, api.KeyRequest{Key: "log"})
 		}
 		f.create("log", hsm.AES256)
-		f.wantCode("disable a new key", f.follower.DisableKey(ctx, "log"), api.CodeWrongState)
+		f.wantCode("disable a new key", clustertest.ErrOf(f.follower.Client().KeyDisable(ctx, api.KeyRequest{Key: "log"})), api.CodeWrongState)
 		rotate()
-		f.wantCode("delete a new version", f.follower.DeleteKey(ctx, "log@2", time.Hour), api.CodeWrongState)
+		f.wantCode("delete a new version", clustertest.DeleteAfter(ctx, f.follower.Node, "log@2", time.Hour), api.CodeWrongState)
 		rotate()
-		f.wantCode("disable a new version", f.follower.DisableKey(ctx, "log@3"), api.CodeWrongState)
+		f.wantCode("disable a new version", clustertest.ErrOf(f.follower.Client().KeyDisable(ctx, api.KeyRequest{Key: "log@3"})), api.CodeWrongState)
 		rotate()
-		clustertest.Must(f.t, f.follower.DisableKey(ctx, "log@3"))
-		f.wantCode("disable a version that may be next", f.follower.DisableKey(ctx, "log@5"), api.CodeNotFound)
+		clustertest.Must(f.t, clustertest.ErrOf(f.follower.Client().KeyDisable(ctx, api.KeyRequest{Key: "log@3"})))
+		f.wantCode("disable a version that may be next", clustertest.ErrOf(f.follower.Client().KeyDisable(ctx, api.KeyRequest{Key: "log@5"})), api.CodeNotFound)
 	})
 }
 

@@ -24,7 +24,7 @@ func TestAnImportedKeyRetainsItsIDAndLabel(t *testing.T) {
 		remote := clustertest.Dial(f.Cluster, f.Operators[0], m)
 		for name, id := range map[string]string{"web": "CAFE", "gone": "dead"} {
 			f.Create(m, name, hsm.AES128)
-			clustertest.Must(t, m.LabelKey(ctx, name, map[string]string{keylabel.PKCS11ID: id}))
+			clustertest.Must(t, clustertest.ErrOf(m.Client().KeyLabels(ctx, api.KeyLabelsRequest{Key: name, Labels: map[string]string{keylabel.PKCS11ID: id}})))
 		}
 		f.Destroy(m, "gone")
 
@@ -73,7 +73,7 @@ func TestAnImportedKeyRetainsItsIDAndLabel(t *testing.T) {
 			}
 			ceremony := f.OpenExport(m, test.name)
 			f.Approve(ceremony, 1)
-			file, err = m.ExportKey(ctx, ceremony)
+			file, err = m.Client().ExportKey(ctx, ceremony.String())
 			clustertest.Must(t, err)
 			exported, err := keyfile.Read(file)
 			clustertest.Must(t, err)

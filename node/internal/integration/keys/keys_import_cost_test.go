@@ -27,8 +27,8 @@ func TestImportedKeysCostLaterImportsNoMAC(t *testing.T) {
 		for _, keyType := range []hsm.KeyType{hsm.AES256, hsm.HMAC256} {
 			importAs := func(name string, blob []byte) error {
 				spec := clustertest.ImportSpec(name, blob)
-				spec.Type = keyType
-				_, err := m.ImportKey(t.Context(), spec)
+				spec.Type = string(keyType)
+				_, err := m.Client().ImportKey(t.Context(), spec)
 				return err
 			}
 			costs := map[int]bool{}
@@ -76,11 +76,11 @@ func TestAnImportNeedsOneReadBarrier(t *testing.T) {
 		m.Restart()
 		f.Create(m, "made", hsm.AES256)
 		spec := clustertest.ImportSpec("imported", twoBlobs(f, hsm.AES256)[0])
-		spec.Type, spec.Version, spec.KeepNumber = hsm.AES256, 2, true
+		spec.Type, spec.Version, spec.KeepNumber = string(hsm.AES256), 2, true
 
 		synctest.Wait()
 		barriers.Store(0)
-		_, err := m.ImportKey(t.Context(), spec)
+		_, err := m.Client().ImportKey(t.Context(), spec)
 		if count := barriers.Load(); err != nil || count != 1 {
 			t.Errorf("%d read barriers, error %v", count, err)
 		}

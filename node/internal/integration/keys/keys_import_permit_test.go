@@ -26,8 +26,8 @@ func TestEveryImportIntoAKeyNeedsApprovals(t *testing.T) {
 				}
 				asHost := func(version uint64) func() error {
 					spec := clustertest.ImportSpec("k", files[version])
-					spec.Type, spec.Version = keyType, version
-					return func() error { _, err := m.ImportKey(ctx, spec); return err }
+					spec.Type, spec.Version = string(keyType), uint32(version)
+					return func() error { _, err := m.Client().ImportKey(ctx, spec); return err }
 				}
 				asOperator := func(version uint32) func() error {
 					q := api.KeyImportRequest{Name: "k", File: files[version], Type: string(keyType), Version: version, KeepNumber: true}
@@ -51,7 +51,10 @@ func TestEveryImportIntoAKeyNeedsApprovals(t *testing.T) {
 					{"host program", asHost(2)},
 					{"operator", asOperator(4)},
 					{"gap", asOperator(3)},
-					{"device object", func() error { _, err := m.AdoptAside(ctx, m.Self(), slots[0], "k@5"); return err }},
+					{"device object", func() error {
+						_, err := clustertest.KeysOf(m.Node).Adopt(ctx, clustertest.Self(m.Node), slots[0], "k@5")
+						return err
+					}},
 					{"signed order", byOrder},
 				} {
 					refusal, ok := errors.AsType[*api.Error](way.do())

@@ -14,15 +14,16 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/internal/keys"
+	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -35,13 +36,13 @@ func TestKeysOfEveryKindAreImportedAndUsed(t *testing.T) {
 			hsm.AES256} {
 			file, public := f.KeyOfExistingCard(keyType)
 			spec := clustertest.ImportSpec("old/"+string(keyType), file)
-			spec.Usage, spec.Copies = fsm.SupportedVerbs(keyType), 2
-			key, err := m.ImportKey(t.Context(), spec)
+			spec.Usage, spec.Copies = supportedVerbs(keyType), 2
+			key, err := importKey(t.Context(), m, spec)
 			if err != nil {
 				t.Fatalf("%s: %v", keyType, err)
 			}
-			info, err := key.Info()
-			if err != nil || key.Type() != keyType || info.Usage != fsm.SupportedVerbs(keyType) || info.Versions[0].Imported == (dkek.Hash{}) ||
+			info, err := m.Client().KeyShow(t.Context(), api.KeyQuery{Key: spec.Name})
+			if err != nil || key.Type() != string(keyType) || !slices.Equal(info.Usage, spec.Usage) || info.Versions[0].Imported == "" ||
 				len(info.Versions[0].HeldBy) < 2 {
 				t.Errorf("%s: %+v, %v", keyType, info, err)
 			}
@@ -57,7 +58,8 @@ func TestKeysOfEveryKindAreImportedAndUsed(t *testing.T) {
 				f.CheckSign(other, spec.Name)
 			}
 		}
-		if info, err := f.Create(m, "made", hsm.ECDSAP256).Info(); err != nil || info.Versions[0].Imported != (dkek.Hash{}) {
+		f.Create(m, "made", hsm.ECDSAP256)
+		if info, err := m.Client().KeyShow(t.Context(), api.KeyQuery{Key: "made"}); err != nil || info.Versions[0].Imported != "" {
 			t.Errorf("a key that was made in the cluster is marked as imported: %+v, %v", info, err)
 		}
 		for _, member := range f.Members {
@@ -66,14 +68,34 @@ func TestKeysOfEveryKindAreImportedAndUsed(t *testing.T) {
 	})
 }
 
+// importKey imports a key, and returns the handle of its newest version.
+func importKey(ctx context.Context, m *nodetest.Member, request api.KeyImportRequest) (*node.Key, error) {
+	if _, err := m.Client().ImportKey(ctx, request); err != nil {
+		return nil, err
+	}
+	return m.Key(ctx, request.Name)
+}
+
+// withID returns a context for the request whose ID is [clustertest.RequestID] of b.
+func withID(ctx context.Context, b byte) context.Context {
+	return client.WithRequestID(ctx, clustertest.RequestID(b))
+}
+
+func supportedVerbs(keyType hsm.KeyType) (verbs []api.Verb) {
+	for _, name := range fsm.SupportedVerbs(keyType).Names() {
+		verbs = append(verbs, api.Verb(name))
+	}
+	return verbs
+}
+
 // opens encrypts and decrypts with an AES key.
 func opens(f *clustertest.Fixture, m *nodetest.Member, key *node.Key) {
 	f.T.Helper()
-	sealed, err := key.Encrypt(f.T.Context(), []byte("plain"), nil)
+	sealed, err := m.Encrypt(f.T.Context(), key.Name(), []byte("plain"), nil)
 	if err != nil {
 		f.T.Fatal(err)
 	}
-	if opened, err := key.DecryptContext(f.T.Context(), sealed, nil); err != nil || string(opened) != "plain" {
+	if opened, err := m.Decrypt(f.T.Context(), key.Name(), sealed.Ciphertext, nil); err != nil || string(opened) != "plain" {
 		f.T.Fatalf("decrypted %q, %v", opened, err)
 	}
 }
@@ -104,16 +126,16 @@ func TestImportRefuses(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		with := func(spec node.ImportSpec, change func(*node.ImportSpec)) node.ImportSpec {
+		with := func(spec api.KeyImportRequest, change func(*api.KeyImportRequest)) api.KeyImportRequest {
 			change(&spec)
 			return spec
 		}
-		typed := func(file []byte, keyType hsm.KeyType) node.ImportSpec {
-			return with(clustertest.ImportSpec("k", file), func(s *node.ImportSpec) { s.Type = keyType })
+		typed := func(file []byte, keyType hsm.KeyType) api.KeyImportRequest {
+			return with(clustertest.ImportSpec("k", file), func(s *api.KeyImportRequest) { s.Type = string(keyType) })
 		}
 		objects := len(f.Objects(m))
 		for name, test := range map[string]struct {
-			spec node.ImportSpec
+			spec api.KeyImportRequest
 			code fsm.Code
 			says string
 		}{
@@ -131,22 +153,24 @@ func TestImportRefuses(t *testing.T) {
 			"another key's certificate": {clustertest.ImportSpec("k", mixed), fsm.BadRequest, "certificate in the file does not match"},
 			"a taken name":              {clustertest.ImportSpec("taken", file), fsm.Exists, "key taken already exists"},
 			"a bad name":                {clustertest.ImportSpec("K", file), fsm.BadRequest, ""},
-			"usage that the type lacks": {with(clustertest.ImportSpec("k", file), func(s *node.ImportSpec) { s.Usage = fsm.Decrypt }), fsm.BadRequest,
+			"usage that the type lacks": {with(clustertest.ImportSpec("k", file), func(s *api.KeyImportRequest) { s.Usage = []api.Verb{api.VerbDecrypt} }),
+				fsm.BadRequest,
 				"usage of a key of type ecdsa-p256"},
-			"more copies than devices": {with(clustertest.ImportSpec("k", file), func(s *node.ImportSpec) { s.Copies = 2 }), fsm.WrongState,
+			"more copies than devices": {with(clustertest.ImportSpec("k", file), func(s *api.KeyImportRequest) { s.Copies = 2 }), fsm.WrongState,
 				"2 copies are required"},
-			"a version of nothing": {with(clustertest.ImportSpec("k", file), func(s *node.ImportSpec) { s.Version = 2 }), fsm.NotFound, ""},
-			"a version of another type": {with(clustertest.ImportSpec("taken", file), func(s *node.ImportSpec) { s.Version = 2 }), fsm.BadRequest,
+			"a version of nothing": {with(clustertest.ImportSpec("k", file), func(s *api.KeyImportRequest) { s.Version = 2 }), fsm.NotFound, ""},
+			"a version of another type": {with(clustertest.ImportSpec("taken", file), func(s *api.KeyImportRequest) { s.Version = 2 }), fsm.BadRequest,
 				"key taken is of type ed25519"},
-			"a version with a usage": {with(clustertest.ImportSpec("taken", file), func(s *node.ImportSpec) { s.Version, s.Usage = 2, fsm.Sign }),
+			"a version with a usage": {with(clustertest.ImportSpec("taken", file),
+				func(s *api.KeyImportRequest) { s.Version, s.Usage = 2, []api.Verb{api.VerbSign} }),
 				fsm.BadRequest, "usage, labels"},
 			"a version that is not next": {with(clustertest.ImportSpec("taken", clustertest.BlobOf(t, ed25519File(f))),
-				func(s *node.ImportSpec) { s.Version = 3 }), fsm.WrongState, "next version of key taken is 2"},
-			"a version after a made one": {with(clustertest.ImportSpec("made", file), func(s *node.ImportSpec) { s.Version = 2 }), fsm.WrongState,
+				func(s *api.KeyImportRequest) { s.Version = 3 }), fsm.WrongState, "next version of key taken is 2"},
+			"a version after a made one": {with(clustertest.ImportSpec("made", file), func(s *api.KeyImportRequest) { s.Version = 2 }), fsm.WrongState,
 				"an import cannot replace it"},
-			"a name that has its version": {with(clustertest.ImportSpec("taken@1", file), func(s *node.ImportSpec) { s.Version = 2 }), fsm.BadRequest, ""},
+			"a name that has its version": {with(clustertest.ImportSpec("taken@1", file), func(s *api.KeyImportRequest) { s.Version = 2 }), fsm.BadRequest, ""},
 		} {
-			key, err := m.ImportKey(t.Context(), test.spec)
+			key, err := m.Client().ImportKey(t.Context(), test.spec)
 			if !errors.Is(err, test.code) || !strings.Contains(err.Error(), test.says) {
 				t.Errorf("%s: %v, %v", name, key, err)
 			}
@@ -157,7 +181,7 @@ func TestImportRefuses(t *testing.T) {
 		if n := m.View().Count(fsm.TableKeys); n != 2 {
 			t.Errorf("%d keys", n)
 		}
-		if _, err := m.ImportKey(t.Context(), clustertest.ImportSpec("k", file)); err != nil { // the file itself is good
+		if _, err := m.Client().ImportKey(t.Context(), clustertest.ImportSpec("k", file)); err != nil { // the file itself is good
 			t.Error(err)
 		}
 	})
@@ -175,19 +199,19 @@ func TestLegacyKeysAreImportedWithPermissionOnly(t *testing.T) {
 		f := clustertest.Start(t, 1, nodetest.Options{})
 		file, _ := f.KeyOfExistingCard(hsm.RSA1024)
 		spec := clustertest.ImportSpec("weak", file)
-		if _, err := f.Members[0].ImportKey(t.Context(), spec); !errors.Is(err, fsm.NotAllowed) {
+		if _, err := f.Members[0].Client().ImportKey(t.Context(), spec); !errors.Is(err, fsm.NotAllowed) {
 			t.Errorf("got %v", err)
 		}
 		spec.Legacy = true
-		if _, err := f.Members[0].ImportKey(t.Context(), spec); !errors.Is(err, fsm.NotAllowed) {
+		if _, err := f.Members[0].Client().ImportKey(t.Context(), spec); !errors.Is(err, fsm.NotAllowed) {
 			t.Errorf("without the policy's: %v", err)
 		}
 		proposal := fsm.Proposal{Operators: []fsm.Operator{f.Operators[0].Public()}, Approvals: 1, Policy: fsm.Policy{Legacy: []hsm.KeyType{hsm.RSA1024}}}
-		opened, err := f.Members[0].OpenGovern(t.Context(), proposal, node.CeremonyOptions{})
+		opened, err := clustertest.CeremoniesOf(f.Members[0].Node).OpenOperatorChange(t.Context(), proposal, node.CeremonyOptions{})
 		clustertest.Must(t, err)
 		f.Approve(opened.ID, 1)
 		f.Done(opened.ID)
-		_, err = f.Members[0].ImportKey(t.Context(), spec)
+		_, err = f.Members[0].Client().ImportKey(t.Context(), spec)
 		clustertest.Must(t, err)
 		f.CheckSign(f.Members[0], "weak")
 	})
@@ -203,20 +227,20 @@ func TestAKeyIsImportedOnce(t *testing.T) {
 		file, _ := f.KeyOfExistingCard(hsm.ECDSAP256)
 		aes, _ := f.KeyOfExistingCard(hsm.AES256)
 		for name, content := range map[string][]byte{"pair": file, "aes": aes} {
-			if _, err := m.ImportKey(t.Context(), clustertest.ImportSpec(name, content)); err != nil {
+			if _, err := m.Client().ImportKey(t.Context(), clustertest.ImportSpec(name, content)); err != nil {
 				t.Fatal(err)
 			}
 		}
 		bare := clustertest.ImportSpec("again", clustertest.BlobOf(t, file))
-		bare.Type = hsm.ECDSAP256
+		bare.Type = string(hsm.ECDSAP256)
 		made := f.Create(m, "made", hsm.ECDSAP384)
 		own := clustertest.ImportSpec("again", clustertest.CommittedBlob(t, m, "made"))
 		own.Type = made.Type()
 		f.Create(m, "gone", hsm.AES128)
 		gone := clustertest.ImportSpec("again", clustertest.CommittedBlob(t, m, "gone"))
-		gone.Type = hsm.AES128
+		gone.Type = string(hsm.AES128)
 		for what, test := range map[string]struct {
-			spec node.ImportSpec
+			spec api.KeyImportRequest
 			is   string
 		}{
 			"the file":                    {clustertest.ImportSpec("again", file), "pair@1, which is enabled"},
@@ -224,12 +248,12 @@ func TestAKeyIsImportedOnce(t *testing.T) {
 			"the AES file":                {clustertest.ImportSpec("again", aes), "aes@1, which is enabled"},
 			"a blob of the cluster's own": {own, "made@1, which is enabled"},
 		} {
-			if _, err := m.ImportKey(t.Context(), test.spec); !errors.Is(err, fsm.Exists) || !strings.Contains(err.Error(), test.is) {
+			if _, err := m.Client().ImportKey(t.Context(), test.spec); !errors.Is(err, fsm.Exists) || !strings.Contains(err.Error(), test.is) {
 				t.Errorf("%s: %v", what, err)
 			}
 		}
-		for name, spec := range map[string]node.ImportSpec{"pair": clustertest.ImportSpec("again", file), "gone": gone} {
-			if err := m.DeleteKey(t.Context(), name, time.Millisecond); err != nil {
+		for name, spec := range map[string]api.KeyImportRequest{"pair": clustertest.ImportSpec("again", file), "gone": gone} {
+			if err := clustertest.DeleteAfter(t.Context(), m.Node, name, time.Millisecond); err != nil {
 				t.Fatal(err)
 			}
 			f.Eventually("it is destroyed", func() bool {
@@ -237,7 +261,7 @@ func TestAKeyIsImportedOnce(t *testing.T) {
 				version, ok := m.View().Version(key.ID, 1)
 				return ok && version.State == fsm.Destroyed
 			})
-			if _, err := m.ImportKey(t.Context(), spec); !errors.Is(err, fsm.Exists) || !strings.Contains(err.Error(), name+"@1, which is destroyed") {
+			if _, err := m.Client().ImportKey(t.Context(), spec); !errors.Is(err, fsm.Exists) || !strings.Contains(err.Error(), name+"@1, which is destroyed") {
 				t.Errorf("%s, after it was destroyed: %v", name, err)
 			}
 		}
@@ -255,12 +279,12 @@ func TestVersionsAreImported(t *testing.T) {
 			file, public := f.KeyOfExistingCard(hsm.ECDSAP256)
 			publics = append(publics, public)
 			spec := clustertest.ImportSpec("k", file)
-			spec.Version = n + 1
-			if _, err := m.ImportKey(t.Context(), spec); err != nil {
+			spec.Version = uint32(n + 1)
+			if _, err := m.Client().ImportKey(t.Context(), spec); err != nil {
 				t.Fatal(err)
 			}
 		}
-		if _, err := m.RotateKey(t.Context(), "k", fsm.RequestID{}); err != nil {
+		if _, err := m.Client().KeyRotate(t.Context(), api.KeyRequest{Key: "k"}); err != nil {
 			t.Fatal(err)
 		}
 		for n, public := range publics {
@@ -282,22 +306,22 @@ func TestADisabledImportIsNeverUsed(t *testing.T) {
 		for n := range uint64(2) {
 			file, _ := f.KeyOfExistingCard(hsm.ECDSAP256)
 			spec := clustertest.ImportSpec("k", file)
-			if spec.Version, spec.Disabled = n+1, true; n == 0 {
+			if spec.Version, spec.Disabled = uint32(n+1), true; n == 0 {
 				spec.Copies = 3
 			}
-			if _, err := m.ImportKey(t.Context(), spec); err != nil {
+			if _, err := m.Client().ImportKey(t.Context(), spec); err != nil {
 				t.Fatal(err)
 			}
 		}
-		use := node.KeyUse{Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256}
+		use := keys.Operation{Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256}
 		for _, use.Key = range []string{"k@1", "k"} {
 			for _, member := range f.Members {
-				if _, err := member.UseKey(t.Context(), member.Self(), use); !errors.Is(err, fsm.WrongState) {
+				if _, err := clustertest.Use(t.Context(), member.Node, use); !errors.Is(err, fsm.WrongState) {
 					t.Errorf("%s at %s: %v", use.Key, member.Name, err)
 				}
 			}
 		}
-		if err := m.EnableKey(t.Context(), "k"); err != nil {
+		if _, err := m.Client().KeyEnable(t.Context(), api.KeyRequest{Key: "k"}); err != nil {
 			t.Fatal(err)
 		}
 		f.CheckSign(m, "k@1")
@@ -327,9 +351,9 @@ func TestAnImportUnderTheIDOfACreation(t *testing.T) {
 		}
 		m.Device.Hook(nil, nil)
 		f.Network.HealAll()
-		spec := node.ImportSpec{KeySpec: create, File: clustertest.BlobOf(t, file)}
+		spec := api.KeyImportRequest{Name: create.Name, Type: string(create.Type), File: clustertest.BlobOf(t, file)}
 		f.Eventually("the import is answered", func() bool {
-			key, err := m.ImportKey(t.Context(), spec)
+			key, err := importKey(withID(t.Context(), 7), m, spec)
 			if err == nil && !key.Public().(interface{ Equal(crypto.PublicKey) bool }).Equal(public) {
 				t.Fatal("the import brought the key of the creation")
 			}
@@ -343,8 +367,8 @@ func TestAnImportUnderTheIDOfACreation(t *testing.T) {
 
 		f.Create(m, "made", hsm.ECDSAP256)
 		key, _ := m.View().Key("made")
-		spec.RequestID, spec.Name = fsm.RequestID(key.ID), "made"
-		if _, err := m.ImportKey(t.Context(), spec); !errors.Is(err, fsm.Conflict) {
+		spec.Name = "made"
+		if _, err := m.Client().ImportKey(client.WithRequestID(t.Context(), key.ID), spec); !errors.Is(err, fsm.Conflict) {
 			t.Errorf("under the ID of a key that was made: %v", err)
 		}
 	})
@@ -357,9 +381,8 @@ func TestAnImportIsRepeated(t *testing.T) {
 		f := clustertest.Start(t, 3, nodetest.Options{})
 		file, public := f.KeyOfExistingCard(hsm.ECDSAP256)
 		spec := clustertest.ImportSpec("k", file)
-		spec.RequestID = clustertest.RequestID(7)
 		for _, m := range f.Members {
-			key, err := m.ImportKey(t.Context(), spec)
+			key, err := importKey(withID(t.Context(), 7), m, spec)
 			if err != nil || !key.Public().(interface{ Equal(crypto.PublicKey) bool }).Equal(public) {
 				t.Fatalf("%s: %v", m.Name, err)
 			}
@@ -382,10 +405,9 @@ func TestEveryDeviceFaultInAnImport(t *testing.T) {
 					file, _ := f.KeyOfExistingCard(hsm.ECDSAP256)
 					m.Device.Plan(hsmtest.Plan{Op: op, Flavour: flavour})
 					spec := clustertest.ImportSpec("k", file)
-					spec.RequestID = clustertest.RequestID(7)
-					_, err := m.ImportKey(t.Context(), spec)
+					_, err := m.Client().ImportKey(withID(t.Context(), 7), spec)
 					if errors.Is(err, node.ErrOutcomeUnknown) {
-						if _, err = m.ImportKey(t.Context(), spec); err != nil {
+						if _, err = m.Client().ImportKey(withID(t.Context(), 7), spec); err != nil {
 							t.Fatalf("retry: %v", err)
 						}
 					}
@@ -395,8 +417,7 @@ func TestEveryDeviceFaultInAnImport(t *testing.T) {
 					m.Device.Heal()
 					f.AwaitReconciled(m)
 					if err != nil {
-						spec.RequestID = clustertest.RequestID(8)
-						if _, err := m.ImportKey(t.Context(), spec); err != nil {
+						if _, err := m.Client().ImportKey(withID(t.Context(), 8), spec); err != nil {
 							t.Fatal(err)
 						}
 					}
@@ -418,9 +439,8 @@ func TestCrashInAnImport(t *testing.T) { // 17b
 				m := f.Members[0]
 				file, _ := f.KeyOfExistingCard(hsm.ECDSAP256)
 				spec := clustertest.ImportSpec("k", file)
-				spec.RequestID = clustertest.RequestID(7)
 				f.CrashDuring(m, hsmtest.Plan{Op: op}, func(ctx context.Context) {
-					if _, err := m.ImportKey(ctx, spec); err == nil {
+					if _, err := m.Client().ImportKey(withID(ctx, 7), spec); err == nil {
 						t.Error("an import was acknowledged")
 					}
 				})
@@ -429,8 +449,8 @@ func TestCrashInAnImport(t *testing.T) { // 17b
 				}
 				m.Start()
 				f.AwaitReconciled(m)
-				spec.RequestID = clustertest.RequestID(8) // the first request was ended by an Abort
-				if _, err := m.ImportKey(t.Context(), spec); err != nil {
+				// The first request was ended by an Abort.
+				if _, err := m.Client().ImportKey(withID(t.Context(), 8), spec); err != nil {
 					t.Fatal(err)
 				}
 				f.CheckSign(m, "k")
@@ -448,9 +468,8 @@ func TestCrashBeforeAnImportIsAcknowledged(t *testing.T) { // 19
 		m := f.Follower()
 		file, _ := f.KeyOfExistingCard(hsm.ECDSAP256)
 		spec := clustertest.ImportSpec("k", file)
-		spec.RequestID = clustertest.RequestID(7)
 		f.CrashDuring(m, hsmtest.Plan{Op: hsmtest.OpSync}, func(ctx context.Context) {
-			_, _ = m.ImportKey(ctx, spec)
+			_, _ = m.Client().ImportKey(withID(ctx, 7), spec)
 		})
 		rest := clustertest.Others(f.Cluster, m)
 		f.Eventually("the import is committed or given up", func() bool {
@@ -459,7 +478,7 @@ func TestCrashBeforeAnImportIsAcknowledged(t *testing.T) { // 19
 		})
 		m.Start()
 		f.AwaitReconciled(m)
-		if _, err := rest[0].ImportKey(t.Context(), spec); err != nil {
+		if _, err := rest[0].Client().ImportKey(withID(t.Context(), 7), spec); err != nil {
 			t.Errorf("the same request again: %v", err)
 		}
 		for _, member := range f.Members {
@@ -507,7 +526,7 @@ func TestWhoImports(t *testing.T) {
 			t.Errorf("%d audit records of the import", imports)
 		}
 		other, _ := f.KeyOfExistingCard(hsm.ECDSAP256)
-		for _, caller := range []node.Caller{{Kind: node.CallerSocket}, {Kind: node.CallerClient, Fingerprint: f.Operators[0].Public().Fingerprint()}} {
+		for _, caller := range []local.Caller{{Kind: local.CallerSocket}, {Kind: local.CallerClient, Fingerprint: f.Operators[0].Public().Fingerprint()}} {
 			if err := importAs(t.Context(), m.Node, caller, clustertest.ImportSpec("db/socket", other)); !errors.Is(err, fsm.NotAllowed) {
 				t.Errorf("%s: %v", caller.Kind, err)
 			}
@@ -516,7 +535,7 @@ func TestWhoImports(t *testing.T) {
 }
 
 // importAs imports a key for a caller.
-func importAs(ctx context.Context, n *node.Node, caller node.Caller, spec node.ImportSpec) error {
-	_, err := clustertest.KeysOf(n).ImportKey(ctx, clustertest.LocalCaller(caller), keys.ImportSpec{Spec: keys.Spec(spec.KeySpec), File: spec.File})
+func importAs(ctx context.Context, n *node.Node, caller local.Caller, spec api.KeyImportRequest) error {
+	_, err := clustertest.KeysOf(n).ImportKey(ctx, caller, keys.ImportSpec{Spec: keys.Spec{Name: spec.Name}, File: spec.File})
 	return err
 }

@@ -19,6 +19,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -34,14 +35,15 @@ func TestMLDSAAgreesWithCircl(t *testing.T) {
 			clustertest.ImportPlainKey(c, string(keyType), plain)
 			key, err := c.Members[1].Key(t.Context(), string(keyType))
 			clustertest.Must(t, err)
-			first, err := key.Use(t.Context(), node.KeyUse{Verb: node.Sign, Input: message, Here: true})
+			first, err := clustertest.Use(t.Context(), c.Members[1].Node, keys.Operation{Key: key.Name(), Verb: node.Sign, Input: message, Here: true})
 			clustertest.Must(t, err)
 			second, err := key.Sign(nil, message, nil)
 			if err != nil || !circl.Verify(public, message, first.Output, nil) || bytes.Equal(first.Output, second) {
 				t.Errorf("%s: circl refuses the signature, or it is not hedged: %v", keyType, err)
 			}
 			for input, valid := range map[string]bool{string(message): true, "another": false} {
-				used, err := key.Use(t.Context(), node.KeyUse{Verb: node.Verify, Input: []byte(input), Signature: circl.Sign(private, message, nil)})
+				used, err := clustertest.Use(t.Context(), c.Members[1].Node,
+					keys.Operation{Key: key.Name(), Verb: node.Verify, Input: []byte(input), Signature: circl.Sign(private, message, nil)})
 				if err != nil || used.Valid != valid {
 					t.Errorf("%s: circl's signature is valid for %q: %v, %v", keyType, input, used.Valid, err)
 				}
@@ -62,12 +64,12 @@ func TestHMACKeys(t *testing.T) {
 		for keyType, own := range map[hsm.KeyType]crypto.Hash{hsm.HMAC256: crypto.SHA256, hsm.HMAC384: crypto.SHA384, hsm.HMAC512: crypto.SHA512} {
 			plain := clustertest.PlainKey(t, keyType)
 			clustertest.ImportPlainKey(c, string(keyType), plain)
-			use := node.KeyUse{Key: string(keyType), Verb: node.MAC, Input: message, Here: true}
+			use := keys.Operation{Key: string(keyType), Verb: node.MAC, Input: message, Here: true}
 			for asked, hash := range map[crypto.Hash]crypto.Hash{0: own, crypto.SHA256: crypto.SHA256, crypto.SHA512: crypto.SHA512} {
 				want := hmac.New(hash.New, plain.Private.(keyblob.HMAC).Key)
 				want.Write(message)
 				use.Hash = asked
-				if used, err := c.Members[1].UseKey(t.Context(), c.Members[1].Self(), use); err != nil || !bytes.Equal(used.Output, want.Sum(nil)) {
+				if used, err := clustertest.Use(t.Context(), c.Members[1].Node, use); err != nil || !bytes.Equal(used.Output, want.Sum(nil)) {
 					t.Errorf("%s with %v: %x, %v", keyType, asked, used.Output, err)
 				}
 			}
@@ -75,13 +77,13 @@ func TestHMACKeys(t *testing.T) {
 		m := c.Members[0]
 		_, err := m.CreateKey(t.Context(), node.KeySpec{Name: "aes", Type: hsm.AES256})
 		clustertest.Must(t, err)
-		for _, refused := range []node.KeyUse{
+		for _, refused := range []keys.Operation{
 			{Key: "hmac-256", Verb: node.MAC, Hash: crypto.SHA1},
 			{Key: "hmac-256", Verb: node.Sign, Hash: crypto.SHA256, Scheme: hsm.HMAC},
 			{Key: "hmac-256", Verb: node.Encrypt},
 			{Key: "aes", Verb: node.MAC, Hash: crypto.SHA256},
 		} {
-			if used, err := m.UseKey(t.Context(), m.Self(), refused); !errors.As(err, new(*fsm.Error)) {
+			if used, err := clustertest.Use(t.Context(), m.Node, refused); !errors.As(err, new(*fsm.Error)) {
 				t.Errorf("%+v: %x, %v", refused, used.Output, err)
 			}
 		}

@@ -153,7 +153,7 @@ func TestADeletedNewestVersionPointsToTheOthers(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := startKeysFixture(t, nodetest.Options{})
-		_, err := f.leader.RotateKey(t.Context(), "k", [16]byte{})
+		_, err := f.leader.Client().KeyRotate(t.Context(), api.KeyRequest{Key: "k"})
 		clustertest.Must(t, err)
 		f.must(api.KeyDelete, api.KeyDeleteRequest{Key: "k@2"})
 		f.settle()

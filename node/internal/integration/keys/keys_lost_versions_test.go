@@ -21,6 +21,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
 	"github.com/keycustodian/keycustodian/node/operator/keybackup"
@@ -60,7 +61,7 @@ func (h history) create(name string, keyType hsm.KeyType) {
 func (h history) rotate(name string) {
 	h.t.Helper()
 	clustertest.WithApprovals(h.Cluster, func() error {
-		_, err := h.Leader().RotateKey(h.t.Context(), name, fsm.RequestID{})
+		_, err := h.Leader().Client().KeyRotate(h.t.Context(), api.KeyRequest{Key: name})
 		return err
 	})
 }
@@ -78,7 +79,7 @@ func (h history) rotateAbove(name string, used uint64) uint64 {
 
 func (h history) setRule(name string) {
 	h.t.Helper()
-	opened, err := h.Leader().OpenKeyRule(h.t.Context(), name, 1, nil, node.CeremonyOptions{})
+	opened, err := clustertest.OpenKeyRule(h.t.Context(), h.Leader().Node, name, 1, nil, node.CeremonyOptions{})
 	h.must(nil, err)
 	h.Approve(opened.ID, 1)
 }
@@ -129,12 +130,12 @@ func (h history) restore(backup []byte) {
 	clustertest.RestoreAll(h.t, h.Cluster, h.Members, backup, operator.Restore{AcceptLoss: true})
 }
 
-func (h history) aside(m *nodetest.Member) []node.AsideObject {
+func (h history) aside(m *nodetest.Member) []device.QuarantinedObject {
 	h.t.Helper()
 	time.Sleep(5 * time.Second)
 	d, err := m.Node.Device(h.t.Context())
 	h.must(nil, err)
-	return d.Objects.Aside
+	return d.Objects.Quarantined
 }
 
 // adopt adopts the object whose label is the end of was.
@@ -142,7 +143,7 @@ func (h history) adopt(m *nodetest.Member, was, as string) error {
 	h.t.Helper()
 	for _, o := range h.aside(m) {
 		if strings.HasSuffix(was, o.Label) {
-			_, err := m.AdoptAside(h.t.Context(), m.Self(), o.Slot, as)
+			_, err := clustertest.KeysOf(m.Node).Adopt(h.t.Context(), clustertest.Self(m.Node), o.Slot, as)
 			return err
 		}
 	}
@@ -154,7 +155,7 @@ func (h history) deleteAside() {
 	h.t.Helper()
 	for _, m := range h.Members {
 		for _, o := range h.aside(m) {
-			h.must(nil, m.DeleteAside(h.t.Context(), m.Self(), o.Slot))
+			h.must(nil, clustertest.KeysOf(m.Node).DeleteQuarantined(h.t.Context(), clustertest.Self(m.Node), o.Slot))
 		}
 	}
 }
@@ -188,7 +189,7 @@ func TestAdoptionReturnsVersionsToTheirKeys(t *testing.T) {
 		}
 		for ref, ciphertext := range sealed {
 			if !strings.HasPrefix(ref, "old@") { // a wholly lost key returns disabled
-				h.must(nil, a.EnableKey(t.Context(), ref))
+				h.must(nil, clustertest.ErrOf(a.Client().KeyEnable(t.Context(), api.KeyRequest{Key: ref})))
 			}
 			h.opens(ref, ciphertext)
 		}
@@ -240,7 +241,7 @@ func TestARuleCoversWhatARestoreBringsBack(t *testing.T) {
 		h.create("vault", hsm.AES256)
 		h.rotate("vault")
 		b := h.backup()
-		h.must(nil, h.Leader().DeleteKey(t.Context(), "vault@1", time.Second))
+		h.must(nil, clustertest.DeleteAfter(t.Context(), h.Leader().Node, "vault@1", time.Second))
 		h.Eventually("it is destroyed", func() bool { return !clustertest.FirstVersion(h.Leader(), "vault").State.Live() })
 		h.setRule("vault")
 		h.restore(b)
@@ -269,10 +270,11 @@ func TestAnAdoptionAsksTheOthersForARule(t *testing.T) {
 				rollBack()
 				h.Eventually("the adoption is refused for the rule", func() bool {
 					d, err := away.Node.Device(t.Context())
-					if err != nil || len(d.Objects.Aside) == 0 {
+					if err != nil || len(d.Objects.Quarantined) == 0 {
 						return false
 					}
-					if _, err = away.AdoptAside(t.Context(), away.Self(), d.Objects.Aside[0].Slot, "free"); err == nil {
+					if _, err = clustertest.KeysOf(away.Node).Adopt(t.Context(), clustertest.Self(away.Node), d.Objects.Quarantined[0].Slot,
+						"free"); err == nil {
 						t.Fatal("the key is adopted without its rule")
 					}
 					return errors.Is(err, fsm.NotAllowed)
@@ -315,7 +317,7 @@ func TestALostVersionWhoseNumberIsTaken(t *testing.T) {
 		away := h.Follower()
 		for _, m := range h.Members {
 			if m != away {
-				h.must(nil, m.DeleteAside(t.Context(), m.Self(), h.aside(m)[0].Slot))
+				h.must(nil, clustertest.KeysOf(m.Node).DeleteQuarantined(t.Context(), clustertest.Self(m.Node), h.aside(m)[0].Slot))
 			}
 		}
 		away.Crash()
@@ -357,7 +359,7 @@ func TestRotationsAtOnceLabelTheirObjects(t *testing.T) {
 		var all sync.WaitGroup
 		for _, m := range h.Members {
 			all.Go(func() {
-				if _, err := m.RotateKey(t.Context(), "k", fsm.RequestID{}); err != nil {
+				if _, err := m.Client().KeyRotate(t.Context(), api.KeyRequest{Key: "k"}); err != nil {
 					t.Error(err)
 				}
 			})
@@ -386,7 +388,7 @@ func TestAnImportedBackupKeepsNumbers(t *testing.T) {
 		h.rotate("k")
 		h.rotate("k")
 		for ref, after := range map[string]time.Duration{"gone": time.Millisecond, "k@1": time.Millisecond, "k@3": time.Hour, "k@4": time.Millisecond} {
-			h.must(nil, h.Leader().DeleteKey(ctx, ref, after))
+			h.must(nil, clustertest.DeleteAfter(ctx, h.Leader().Node, ref, after))
 		}
 		virtualtime.Sleep(2 * time.Minute)
 		full := h.backup()
@@ -460,7 +462,7 @@ func TestDestroyingARepeatedKeySparesTheQuarantinedOne(t *testing.T) {
 		h.must(h.Leader().CreateKey(t.Context(), spec))
 		h.Members[0].Close() // after a restart, a node classifies its device's objects again
 		h.Members[0].Start()
-		h.must(nil, h.Leader().DeleteKey(t.Context(), "second", time.Millisecond))
+		h.must(nil, clustertest.DeleteAfter(t.Context(), h.Leader().Node, "second", time.Millisecond))
 		virtualtime.Sleep(time.Minute)
 
 		if state := clustertest.FirstVersion(h.Leader(), "second").State; state != fsm.Destroyed {
@@ -472,7 +474,7 @@ func TestDestroyingARepeatedKeySparesTheQuarantinedOne(t *testing.T) {
 			}
 		}
 		h.must(nil, h.adopt(h.Members[0], "k@1", "rescued"))
-		h.must(nil, h.Leader().EnableKey(t.Context(), "rescued"))
+		h.must(nil, clustertest.ErrOf(h.Leader().Client().KeyEnable(t.Context(), api.KeyRequest{Key: "rescued"})))
 		h.opens("rescued", ciphertext)
 	})
 }

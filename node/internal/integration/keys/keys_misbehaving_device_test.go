@@ -19,6 +19,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -143,33 +144,33 @@ func TestALoadedKeyIsProven(t *testing.T) {
 	}
 	for name, test := range map[string]struct {
 		keyType hsm.KeyType
-		use     node.KeyUse
+		use     keys.Operation
 		lies    func(other []byte, public crypto.PublicKey) lies
 		says    string
 	}{
-		"a key that signs": {hsm.ECDSAP256, node.KeyUse{Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256},
+		"a key that signs": {hsm.ECDSAP256, keys.Operation{Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256},
 			func(other []byte, public crypto.PublicKey) lies {
 				return lies{
 					unwraps: func([]byte) []byte { return other },
 					shows:   func(_ []byte, o *hsm.Object) { o.Public = public },
 				}
 			}, "not this key"},
-		"a key that can only sign": {hsm.Ed25519, node.KeyUse{Verb: fsm.Sign, Input: clustertest.Digest[:]},
+		"a key that can only sign": {hsm.Ed25519, keys.Operation{Verb: fsm.Sign, Input: clustertest.Digest[:]},
 			func(other []byte, public crypto.PublicKey) lies {
 				return lies{
 					unwraps: func([]byte) []byte { return other },
 					shows:   func(_ []byte, o *hsm.Object) { o.Public = public },
 				}
 			}, "not this key"},
-		"a key that authenticates": {hsm.AES256, node.KeyUse{Verb: fsm.MAC, Input: clustertest.Digest[:]},
+		"a key that authenticates": {hsm.AES256, keys.Operation{Verb: fsm.MAC, Input: clustertest.Digest[:]},
 			func(other []byte, _ crypto.PublicKey) lies {
 				return lies{unwraps: func([]byte) []byte { return other }}
 			}, "not this key"},
-		"a key that agrees": {hsm.ECDSAP256, node.KeyUse{Verb: fsm.Derive, Input: peer.PublicKey().Bytes()},
+		"a key that agrees": {hsm.ECDSAP256, keys.Operation{Verb: fsm.Derive, Input: peer.PublicKey().Bytes()},
 			func([]byte, crypto.PublicKey) lies {
 				return lies{agrees: func(*hsm.Secret) (*hsm.Secret, error) { return hsm.NewSecret(make([]byte, 32)), nil }}
 			}, "not this key"},
-		"another public half": {hsm.ECDSAP256, node.KeyUse{Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256},
+		"another public half": {hsm.ECDSAP256, keys.Operation{Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256},
 			func(other []byte, _ crypto.PublicKey) lies {
 				return lies{unwraps: func([]byte) []byte { return other }}
 			}, "another public key"},
@@ -188,12 +189,12 @@ func TestALoadedKeyIsProven(t *testing.T) {
 				device.tell(test.lies(other.Material.Blob, key.Public()))
 				m.Start()
 				test.use.Key = "a"
-				if used, err := m.UseKey(t.Context(), m.Self(), test.use); err == nil || !strings.Contains(err.Error(), test.says) {
+				if used, err := clustertest.Use(t.Context(), m.Node, test.use); err == nil || !strings.Contains(err.Error(), test.says) {
 					t.Errorf("it answered %x, %v, want %q", used.Output, err, test.says)
 				}
 				device.tell(lies{})
 				virtualtime.Sleep(2 * time.Minute)
-				if _, err := m.UseKey(t.Context(), m.Self(), test.use); err != nil {
+				if _, err := clustertest.Use(t.Context(), m.Node, test.use); err != nil {
 					t.Errorf("by an honest device: %v", err)
 				}
 			})
@@ -248,7 +249,7 @@ func TestDestroyWaitsForAUse(t *testing.T) {
 		m := f.Members[0]
 		key := f.Create(m, "k", hsm.Ed25519)
 		goOn, signed := clustertest.PauseSignAt(t, m, key, hsmtest.OpSign)
-		if err := m.DeleteKey(t.Context(), "k", time.Millisecond); err != nil {
+		if err := clustertest.DeleteAfter(t.Context(), m.Node, "k", time.Millisecond); err != nil {
 			t.Fatal(err)
 		}
 		virtualtime.Sleep(time.Minute)
@@ -282,7 +283,7 @@ func TestAForwardedUseIsCheckedAndGoesNoFurther(t *testing.T) {
 		for _, d := range devices[1:] {
 			d.tell(lies{signs: func(input []byte) ([]byte, error) { return make([]byte, len(input)), nil }})
 		}
-		if signature, err := key.SignContext(t.Context(), clustertest.Digest[:], crypto.SHA256); err == nil {
+		if signature, err := key.WithContext(t.Context()).Sign(nil, clustertest.Digest[:], crypto.SHA256); err == nil {
 			t.Errorf("a wrong signature of another node was given out: %x", signature)
 		}
 		var asked [3]atomic.Int32
@@ -294,7 +295,7 @@ func TestAForwardedUseIsCheckedAndGoesNoFurther(t *testing.T) {
 				return gone(input)
 			}})
 		}
-		if _, err := key.SignContext(t.Context(), clustertest.Digest[:], crypto.SHA256); !errors.Is(err, hsm.ErrGone) {
+		if _, err := key.WithContext(t.Context()).Sign(nil, clustertest.Digest[:], crypto.SHA256); !errors.Is(err, hsm.ErrGone) {
 			t.Errorf("with no device: %v", err)
 		}
 		for i := range asked {

@@ -14,7 +14,9 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyfile"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -43,19 +45,19 @@ func TestOldDataAcceptsNoImportIntoAnExistingKey(t *testing.T) {
 		importVersion := func(version uint64) error {
 			file, _ := f.KeyOfExistingCard(hsm.ECDSAP256)
 			spec := clustertest.ImportSpec("k", file)
-			spec.Version = version
-			_, err := m.ImportKey(ctx, spec)
+			spec.Version = uint32(version)
+			_, err := m.Client().ImportKey(ctx, spec)
 			return err
 		}
 		clustertest.Must(t, importVersion(1))
-		rule, err := m.OpenKeyRule(ctx, "k", 1, nil, node.CeremonyOptions{})
+		rule, err := clustertest.OpenKeyRule(ctx, m.Node, "k", 1, nil, node.CeremonyOptions{})
 		clustertest.Must(t, err)
 		f.Approve(rule.ID, 1)
 
 		wantUpgradeRefusal(t, "a file", importVersion(2))
 		file, _ := f.KeyOfExistingCard(hsm.ECDSAP256)
 		slots := strangers(f, hsm.ECDSAP256, clustertest.BlobOf(t, file))
-		_, err = m.AdoptAside(ctx, m.Self(), slots[0], "k@3")
+		_, err = clustertest.KeysOf(m.Node).Adopt(ctx, clustertest.Self(m.Node), slots[0], "k@3")
 		wantUpgradeRefusal(t, "a device object", err)
 		if n := m.View().Count(fsm.TableVersions); n != 1 {
 			t.Errorf("the key has %d versions", n)
@@ -77,9 +79,9 @@ func TestOldDataAcceptsNoImportWhoseCertificateWouldBeLost(t *testing.T) {
 		certified, err := keyfile.Write(*key, nil)
 		clustertest.Must(t, err)
 
-		_, err = m.ImportKey(t.Context(), clustertest.ImportSpec("k", certified))
+		_, err = m.Client().ImportKey(t.Context(), clustertest.ImportSpec("k", certified))
 		wantUpgradeRefusal(t, "a file with a certificate", err)
-		_, err = m.ImportKey(t.Context(), clustertest.ImportSpec("k", plain))
+		_, err = m.Client().ImportKey(t.Context(), clustertest.ImportSpec("k", plain))
 		clustertest.Must(t, err)
 	})
 }
@@ -92,7 +94,7 @@ func TestOldDataLetsKeysBeDisabledAndDeleted(t *testing.T) {
 			log, options := &clustertest.UsageLog{T: t}, heldAt(version)
 			options.Logger = log.Logger(slog.LevelWarn)
 			f := clustertest.Start(t, 1, options)
-			m, ctx := f.Leader(), node.WithApproval(t.Context(), node.ApprovalOptions{Reason: "it has leaked"})
+			m, ctx := f.Leader(), keys.WithApproval(t.Context(), keys.ApprovalOptions{Reason: "it has leaked"})
 			wantState := func(name string, want fsm.VersionState, change func() error) {
 				t.Helper()
 				f.Create(m, name, hsm.AES256)
@@ -102,16 +104,19 @@ func TestOldDataLetsKeysBeDisabledAndDeleted(t *testing.T) {
 					t.Errorf("at command version %d, key %s is %s, want %s", version, name, v.State, want)
 				}
 			}
-			wantState("deleted", fsm.Pending, func() error { return m.DeleteKey(ctx, "deleted", time.Hour) })
-			wantState("disabled", fsm.Disabled, func() error { return m.DisableKey(ctx, "disabled") })
-			wantState("marked", fsm.Disabled, func() error { return m.DisableMarked(ctx, "marked", "my-mark") })
+			wantState("deleted", fsm.Pending, func() error { return clustertest.DeleteAfter(ctx, m.Node, "deleted", time.Hour) })
+			wantState("disabled", fsm.Disabled, func() error { return clustertest.ErrOf(m.Client().KeyDisable(ctx, api.KeyRequest{Key: "disabled"})) })
+			wantState("marked", fsm.Disabled, func() error {
+				return clustertest.ErrOf(m.Client().KeyDisableMarked(ctx, api.KeyMarkRequest{Key: "marked", Mark: "my-mark"}))
+			})
 			for _, text := range []string{"it has leaked", "my-mark"} {
 				if logged := bytes.Contains(log.Bytes(), []byte(text)); logged != wantLogged {
 					t.Errorf("at command version %d, %q is logged: %v", version, text, logged)
 				}
 			}
 			for how, err := range map[string]error{
-				"by a mark": m.EnableMarked(ctx, "disabled", "my-mark"), "with a reason": m.EnableKey(ctx, "marked"),
+				"by a mark": clustertest.ErrOf(m.Client().KeyEnableMarked(ctx, api.KeyMarkRequest{Key: "disabled",
+					Mark: "my-mark"})), "with a reason": clustertest.ErrOf(m.Client().KeyEnable(ctx, api.KeyRequest{Key: "marked"})),
 			} {
 				if wantLogged {
 					wantUpgradeRefusal(t, "enabling "+how, err)

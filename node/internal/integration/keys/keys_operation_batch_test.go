@@ -18,7 +18,7 @@ func TestABatchNeedsNoTrace(t *testing.T) {
 		f := clustertest.Start(t, 1, nodetest.Options{})
 		m := f.Members[0]
 		f.Create(m, "k", hsm.AES256)
-		caller := clustertest.LocalCaller(m.Self())
+		caller := clustertest.Self(m.Node)
 		batch := keys.Batch{
 			Operation: keys.Operation{Key: "k", Verb: fsm.MAC},
 			Items:     []api.Item{{Input: []byte("first")}, {Input: []byte("second")}},

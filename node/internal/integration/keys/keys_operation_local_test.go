@@ -11,9 +11,9 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
-	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -67,12 +67,12 @@ func TestAUseForOneDeviceFailsWithIt(t *testing.T) {
 		everywhere(f, "k")
 		gone := hsmtest.Plan{Op: hsmtest.OpSign, Err: hsm.ErrGone}
 		m.Device.Plan(gone, gone)
-		use := node.KeyUse{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256}
-		if used, err := m.UseKey(t.Context(), m.Self(), use); err != nil || used.Node == m.ID() {
+		use := keys.Operation{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256}
+		if used, err := clustertest.Use(t.Context(), m.Node, use); err != nil || used.Node == m.ID() {
 			t.Errorf("the other device: %v", err)
 		}
 		use.Here = true
-		if _, err := m.UseKey(t.Context(), m.Self(), use); !errors.Is(err, hsm.ErrGone) {
+		if _, err := clustertest.Use(t.Context(), m.Node, use); !errors.Is(err, hsm.ErrGone) {
 			t.Errorf("the device that is gone: %v", err)
 		}
 	})

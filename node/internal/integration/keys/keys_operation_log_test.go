@@ -24,6 +24,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/auditlog"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
+	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -38,8 +40,8 @@ func TestUsesAreLogged(t *testing.T) {
 		key := f.Create(m, "app/k", hsm.ECDSAP256)
 		bob := clustertest.AddUser(f, "bob", []string{"app/"}, fsm.Sign|fsm.Random)
 		started := time.Now().Truncate(time.Millisecond)
-		use := func(caller node.Caller, key string, verb fsm.Verbs) {
-			m.UseKey(ctx, caller, node.KeyUse{Key: key, Verb: verb, Input: clustertest.Digest[:], Hash: crypto.SHA256})
+		use := func(caller local.Caller, key string, verb fsm.Verbs) {
+			clustertest.UseAs(ctx, m.Node, caller, keys.Operation{Key: key, Verb: verb, Input: clustertest.Digest[:], Hash: crypto.SHA256})
 			time.Sleep(time.Millisecond)
 		}
 		for range 3 {
@@ -53,9 +55,9 @@ func TestUsesAreLogged(t *testing.T) {
 		use(bob, "app/k", fsm.Verify)
 		use(bob, "other@4", fsm.Sign)
 		use(bob, "planted input", fsm.Sign)
-		use(m.Self(), "never-made", fsm.Sign)
-		use(node.Caller{Kind: node.CallerSocket}, "app/k", fsm.Sign)
-		if _, err := m.Random(ctx, 8); err != nil {
+		use(clustertest.Self(m.Node), "never-made", fsm.Sign)
+		use(local.Caller{Kind: local.CallerSocket}, "app/k", fsm.Sign)
+		if _, err := m.Client().Random(ctx, 8); err != nil {
 			t.Fatal(err)
 		}
 		log.Want()
@@ -96,17 +98,18 @@ func TestAForwardedUseIsLoggedWhereItIsDone(t *testing.T) {
 		m, ctx := f.Follower(), t.Context()
 		f.Create(f.Leader(), "app/k", hsm.AES256)
 		bob := clustertest.AddUser(f, "bob", []string{"app/"}, fsm.Decrypt|fsm.MAC|fsm.Random)
-		f.Eventually("bob is known", func() bool { _, err := m.CallerOf(bob.Fingerprint); return err == nil })
+		f.Eventually("bob is known", func() bool { _, err := clustertest.CallerOf(m.Node, bob.Fingerprint); return err == nil })
 		gone := hsmtest.Plan{Times: -1, Err: &hsm.Error{Op: "any", Device: "test", Err: hsm.ErrGone}}
 		m.Device.Plan(gone)
-		if used, err := m.UseKey(ctx, bob, node.KeyUse{Key: "app/k", Verb: fsm.MAC, Input: clustertest.Digest[:]}); err != nil || used.Node == m.ID() {
+		if used, err := clustertest.UseAs(ctx, m.Node, bob, keys.Operation{Key: "app/k", Verb: fsm.MAC, Input: clustertest.Digest[:]}); err != nil ||
+			used.Node == m.ID() {
 			t.Fatalf("%+v, %v", used, err)
 		}
 		virtualtime.Sleep(time.Millisecond)
-		if _, err := m.UseKey(ctx, bob, node.KeyUse{Key: "app/k", Verb: fsm.Decrypt, Input: make([]byte, 40)}); err == nil {
+		if _, err := clustertest.UseAs(ctx, m.Node, bob, keys.Operation{Key: "app/k", Verb: fsm.Decrypt, Input: make([]byte, 40)}); err == nil {
 			t.Fatal("it decrypts zeros")
 		}
-		if _, err := m.Random(ctx, 8); err != nil {
+		if _, err := m.Client().Random(ctx, 8); err != nil {
 			t.Fatal(err)
 		}
 		virtualtime.Sleep(11 * time.Second)
@@ -131,7 +134,7 @@ func TestAForwardedUseIsLoggedWhereItIsDone(t *testing.T) {
 		for _, other := range f.Members {
 			other.Device.Plan(gone)
 		}
-		if _, err := m.UseKey(ctx, bob, node.KeyUse{Key: "app/k", Verb: fsm.MAC, Input: clustertest.Digest[:]}); err == nil {
+		if _, err := clustertest.UseAs(ctx, m.Node, bob, keys.Operation{Key: "app/k", Verb: fsm.MAC, Input: clustertest.Digest[:]}); err == nil {
 			t.Fatal("the use succeeded without a device")
 		}
 		virtualtime.Sleep(11 * time.Second)
@@ -154,7 +157,7 @@ func TestARefusedForwardedUseIsLoggedAndRecorded(t *testing.T) {
 		asking, refusing := f.Leader(), f.Follower()
 		f.Create(asking, "k", hsm.ECDSAP256)
 		alice := clustertest.AddUser(f, "alice", []string{"k"}, fsm.Sign)
-		setPolicy(f.Cluster, node.KeyPolicyEdit{Clients: []dkek.Fingerprint{alice.Fingerprint}})
+		setPolicy(f.Cluster, fsm.KeyPolicyEdit{Clients: []dkek.Fingerprint{alice.Fingerprint}})
 		if clustertest.ForgeUse(t.Context(), asking.Node, refusing.ID(), alice.Fingerprint, "k", clustertest.Digest[:]) == nil {
 			t.Fatal("the use was not refused")
 		}
@@ -185,7 +188,9 @@ func TestTheUseLogIsBounded(t *testing.T) {
 		key := f.Create(m, "k", hsm.Ed25519)
 		var asking sync.WaitGroup // one after the other, the refusals would take longer than the log's interval
 		for i := range 1000 {
-			asking.Go(func() { m.UseKey(t.Context(), m.Self(), node.KeyUse{Key: fmt.Sprintf("none-%d", i), Verb: fsm.Sign}) })
+			asking.Go(func() {
+				clustertest.Use(t.Context(), m.Node, keys.Operation{Key: fmt.Sprintf("none-%d", i), Verb: fsm.Sign})
+			})
 		}
 		asking.Wait()
 		if _, err := key.Sign(nil, []byte("text"), crypto.Hash(0)); err != nil {

@@ -21,18 +21,19 @@ func TestTheLongestPlaintextComesBack(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := clustertest.Start(t, 2, nodetest.Options{Policy: fsm.Policy{Copies: 2}})
 		m := f.Follower()
-		key := f.Create(m, "k", hsm.AES256)
+		f.Create(m, "k", hsm.AES256)
 		b := clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key)
 		for _, name := range []string{"here", "one hop away"} {
 			if name != "here" {
 				m.Device.Plan(hsmtest.Plan{Times: -1, Err: &hsm.Error{Op: "any", Device: "test", Err: hsm.ErrGone}})
 			}
 			plaintext, additional := bytes.Repeat([]byte{7}, api.MaxMessage), bytes.Repeat([]byte{8}, 1000)
-			sealed, err := key.Encrypt(t.Context(), plaintext, additional)
+			encrypted, err := m.Encrypt(t.Context(), "k", plaintext, additional)
+			sealed := encrypted.Ciphertext
 			if err != nil || len(sealed) != api.MaxCiphertext {
 				t.Fatalf("%s: %d bytes, %v", name, len(sealed), err)
 			}
-			if opened, err := key.DecryptContext(t.Context(), sealed, additional); err != nil || !bytes.Equal(opened, plaintext) {
+			if opened, err := m.Decrypt(t.Context(), "k", sealed, additional); err != nil || !bytes.Equal(opened, plaintext) {
 				t.Errorf("%s: %d bytes, %v", name, len(opened), err)
 			}
 			opened := clustertest.Decode[api.DecryptResponse](t,
@@ -40,7 +41,7 @@ func TestTheLongestPlaintextComesBack(t *testing.T) {
 			if !bytes.Equal(opened.Plaintext, plaintext) {
 				t.Errorf("%s, over HTTP: %d bytes", name, len(opened.Plaintext))
 			}
-			if _, err := key.Encrypt(t.Context(), append(plaintext, 7), nil); !errors.Is(err, fsm.BadRequest) {
+			if _, err := m.Encrypt(t.Context(), "k", append(plaintext, 7), nil); !errors.Is(err, &api.Error{Code: api.CodeTooLarge}) {
 				t.Errorf("%s: one byte more: %v", name, err)
 			}
 			clustertest.WantCode(t, b.Post(m, "/v1/key/decrypt", api.DecryptRequest{Key: "k", Ciphertext: append(sealed, 7)}), api.CodeTooLarge)

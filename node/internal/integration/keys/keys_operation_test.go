@@ -11,6 +11,7 @@ import (
 	"crypto/rand"
 	"crypto/rsa"
 	"crypto/sha1"
+	"crypto/x509"
 	"errors"
 	"fmt"
 	"slices"
@@ -25,7 +26,9 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -52,11 +55,11 @@ func TestAnAcknowledgedKeyIsKnownEverywhere(t *testing.T) {
 		for i := range 5 {
 			name := fmt.Sprintf("key-%d", i)
 			key := f.Create(f.Leader(), name, hsm.Ed25519)
-			used, err := behind.UseKey(t.Context(), behind.Self(), node.KeyUse{Key: name + "@1", Verb: fsm.Sign, Input: []byte("text")})
+			used, err := clustertest.Use(t.Context(), behind.Node, keys.Operation{Key: name + "@1", Verb: fsm.Sign, Input: []byte("text")})
 			if err != nil || !ed25519.Verify(key.Public().(ed25519.PublicKey), []byte("text"), used.Output) {
 				t.Fatalf("%s at a follower: %v", name, err)
 			}
-			if _, err := f.Leader().RotateKey(t.Context(), name, fsm.RequestID{}); err != nil {
+			if _, err := f.Leader().Client().KeyRotate(t.Context(), api.KeyRequest{Key: name}); err != nil {
 				t.Fatal(err)
 			}
 			if _, err := behind.Key(t.Context(), name+"@2"); err != nil {
@@ -73,7 +76,7 @@ func TestAnAcknowledgedKeyIsKnownEverywhere(t *testing.T) {
 		}
 		virtualtime.Sleep(5 * time.Second)
 		for _, name := range []string{"never-made", "key-0@9"} {
-			_, err := behind.UseKey(t.Context(), behind.Self(), node.KeyUse{Key: name, Verb: fsm.Sign, Input: []byte("text")})
+			_, err := clustertest.Use(t.Context(), behind.Node, keys.Operation{Key: name, Verb: fsm.Sign, Input: []byte("text")})
 			if !errors.Is(err, node.ErrNoLeader) || errors.Is(err, fsm.NotFound) {
 				t.Errorf("%s in a minority: %v", name, err)
 			}
@@ -93,7 +96,7 @@ func TestADeviceThatFailsIsReplacedByOneHop(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		used, err := key.Use(t.Context(), node.KeyUse{Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256})
+		used, err := clustertest.Use(t.Context(), m.Node, keys.Operation{Key: key.Name(), Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -101,19 +104,18 @@ func TestADeviceThatFailsIsReplacedByOneHop(t *testing.T) {
 		if used.Node == m.ID() || used.Version != 1 {
 			t.Fatalf("done by %s with version %d", used.Node, used.Version)
 		}
-		seal, _ := m.Key(t.Context(), "seal")
-		sealed, err := seal.Encrypt(t.Context(), []byte("plain"), nil)
+		sealed, err := m.Encrypt(t.Context(), "seal", []byte("plain"), nil)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if plain, err := seal.DecryptContext(t.Context(), sealed, nil); err != nil || string(plain) != "plain" {
+		if plain, err := m.Decrypt(t.Context(), "seal@1", sealed.Ciphertext, nil); err != nil || string(plain) != "plain" {
 			t.Fatalf("%q, %v", plain, err)
 		}
-		sealed[20] ^= 1
-		if _, err := seal.DecryptContext(t.Context(), sealed, nil); !errors.Is(err, hsm.ErrDecryption) {
+		sealed.Ciphertext[20] ^= 1
+		if _, err := m.Decrypt(t.Context(), "seal@1", sealed.Ciphertext, nil); !errors.Is(err, hsm.ErrDecryption) {
 			t.Fatalf("a changed ciphertext, one hop away: %v", err)
 		}
-		if random, err := m.Random(t.Context(), 32); err != nil || len(random) != 32 {
+		if random, err := m.Client().Random(t.Context(), 32); err != nil || len(random) != 32 {
 			t.Fatalf("random: %d bytes, %v", len(random), err)
 		}
 
@@ -121,7 +123,8 @@ func TestADeviceThatFailsIsReplacedByOneHop(t *testing.T) {
 		for _, other := range f.Members {
 			other.Device.Plan(hsmtest.Plan{Times: -1, Err: &hsm.Error{Op: "any", Device: "test", Err: hsm.ErrGone}})
 		}
-		if _, err := key.SignContext(t.Context(), clustertest.Digest[:], crypto.SHA256); !errors.Is(err, node.ErrNotHere) || !errors.Is(err, hsm.ErrGone) {
+		if _, err := key.WithContext(t.Context()).Sign(nil, clustertest.Digest[:], crypto.SHA256); !errors.Is(err, node.ErrNotHere) ||
+			!errors.Is(err, hsm.ErrGone) {
 			t.Fatalf("no device is left: %v", err)
 		}
 	})
@@ -141,7 +144,7 @@ func TestASignatureThatDoesNotVerifyNeverLeaves(t *testing.T) {
 		f.AwaitDevice(m)
 		key := f.Create(m, "k", hsm.ECDSAP256)
 		device.broken = true
-		if signature, err := key.SignContext(t.Context(), clustertest.Digest[:], crypto.SHA256); err == nil {
+		if signature, err := key.WithContext(t.Context()).Sign(nil, clustertest.Digest[:], crypto.SHA256); err == nil {
 			t.Fatalf("a broken device's signature left: %x", signature)
 		}
 	})
@@ -208,8 +211,8 @@ func TestAMinorityWorksForAWhile(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		sign := func() (node.KeyUsed, error) {
-			return key.Use(t.Context(), node.KeyUse{Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256})
+		sign := func() (keys.OperationResult, error) {
+			return clustertest.Use(t.Context(), m.Node, keys.Operation{Key: key.Name(), Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256})
 		}
 		used, err := sign()
 		if err != nil || used.Age < 2*time.Minute || used.Age > 4*time.Minute {
@@ -244,7 +247,7 @@ func TestAMinorityThatStartsDeniesNoKey(t *testing.T) {
 		alone.Start()
 		virtualtime.Sleep(10 * time.Second)
 		sign := func() error {
-			_, err := alone.UseKey(t.Context(), alone.Self(), node.KeyUse{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256})
+			_, err := clustertest.Use(t.Context(), alone.Node, keys.Operation{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256})
 			return err
 		}
 		if _, known := alone.View().Key("k"); known {
@@ -266,28 +269,30 @@ func TestVersionsAndStates(t *testing.T) {
 		f := clustertest.Start(t, 1, nodetest.Options{})
 		m, ctx := f.Members[0], t.Context()
 		first := f.Create(m, "k", hsm.ECDSAP256)
-		second, err := m.RotateKey(ctx, "k", clustertest.RequestID(9))
-		if err != nil || second.Version() != 2 {
+		rotated, err := m.Client().KeyRotate(withID(ctx, 9), api.KeyRequest{Key: "k"})
+		if err != nil || rotated.Newest != 2 {
 			t.Fatalf("rotate: %v", err)
 		}
-		if err := m.DeleteKey(ctx, "k", time.Hour); err != nil {
+		if err := clustertest.DeleteAfter(ctx, m.Node, "k", time.Hour); err != nil {
 			t.Fatal(err)
 		}
 		// Later changes of the version do not change the answer to the rotation.
-		if again, err := m.RotateKey(ctx, "k", clustertest.RequestID(9)); err != nil || again.Version() != 2 {
+		if again, err := m.Client().KeyRotate(withID(ctx, 9), api.KeyRequest{Key: "k"}); err != nil || again.Newest != 2 {
 			t.Fatalf("repeated when its version waits to be deleted: %v", err)
 		}
-		if _, err := m.RotateKey(ctx, "k", clustertest.RequestID(10)); !errors.Is(err, fsm.WrongState) {
+		if _, err := m.Client().KeyRotate(withID(ctx, 10), api.KeyRequest{Key: "k"}); !errors.Is(err, fsm.WrongState) {
 			t.Fatalf("another rotation then: %v", err)
 		}
-		if err := m.UndeleteKey(ctx, "k"); err != nil {
+		if _, err := m.Client().KeyUndelete(ctx, api.KeyRequest{Key: "k"}); err != nil {
 			t.Fatal(err)
 		}
-		if again, err := m.RotateKey(ctx, "k", clustertest.RequestID(9)); err != nil || again.Version() != 2 {
+		if again, err := m.Client().KeyRotate(withID(ctx, 9), api.KeyRequest{Key: "k"}); err != nil || again.Newest != 2 {
 			t.Fatalf("the same rotation again: %v", err)
 		}
+		second, err := m.Key(ctx, "k@2")
+		clustertest.Must(t, err)
 		for _, key := range []*node.Key{first, second} {
-			signature, err := key.SignContext(ctx, clustertest.Digest[:], crypto.SHA256)
+			signature, err := key.WithContext(ctx).Sign(nil, clustertest.Digest[:], crypto.SHA256)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -298,7 +303,7 @@ func TestVersionsAndStates(t *testing.T) {
 		}
 		fails := func(key *node.Key, code fsm.Code) {
 			t.Helper()
-			if _, err := key.SignContext(ctx, clustertest.Digest[:], crypto.SHA256); !errors.Is(err, code) {
+			if _, err := key.WithContext(ctx).Sign(nil, clustertest.Digest[:], crypto.SHA256); !errors.Is(err, code) {
 				t.Fatalf("%v, want %s", err, code)
 			}
 		}
@@ -308,18 +313,18 @@ func TestVersionsAndStates(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		must(m.DisableKey(ctx, "k@1"))
+		must(clustertest.ErrOf(m.Client().KeyDisable(ctx, api.KeyRequest{Key: "k@1"})))
 		fails(first, fsm.WrongState)
 		f.CheckSign(m, "k")
-		must(m.EnableKey(ctx, "k"))
+		must(clustertest.ErrOf(m.Client().KeyEnable(ctx, api.KeyRequest{Key: "k"})))
 		f.CheckSign(m, "k@1")
-		must(m.DeleteKey(ctx, "k", 0))
+		must(clustertest.ErrOf(m.Client().KeyDelete(ctx, api.KeyDeleteRequest{Key: "k"})))
 		fails(second, fsm.WrongState)
-		must(m.UndeleteKey(ctx, "k@2"))
+		must(clustertest.ErrOf(m.Client().KeyUndelete(ctx, api.KeyRequest{Key: "k@2"})))
 		f.CheckSign(m, "k@2")
-		must(m.LabelKey(ctx, "k", map[string]string{"env": "test"}))
-		page, err := m.ListKeys(ctx, node.KeyFilter{Label: "env=test"})
-		if err != nil || len(page.Keys) != 1 || len(page.Keys[0].Versions) != 2 || page.Keys[0].Versions[0].DeleteAfter.IsZero() {
+		must(clustertest.ErrOf(m.Client().KeyLabels(ctx, api.KeyLabelsRequest{Key: "k", Labels: map[string]string{"env": "test"}})))
+		page, err := m.Client().KeyList(ctx, api.KeyListQuery{Label: "env=test"})
+		if err != nil || len(page.Keys) != 1 || len(page.Keys[0].Versions) != 2 || page.Keys[0].Versions[0].DeleteAt == nil {
 			t.Fatalf("list: %+v, %v", page, err)
 		}
 		for _, name := range []string{"", "Upper", "k@", "k@0", "k@x", "k@99999999", "no-such", "k@3"} {
@@ -346,7 +351,7 @@ func TestCopies(t *testing.T) {
 				if err != nil {
 					t.Fatal(err)
 				}
-				info, err := key.Info()
+				info, err := m.Client().KeyShow(ctx, api.KeyQuery{Key: key.Name()})
 				if err != nil || len(info.Versions[0].HeldBy) != 3 {
 					t.Fatalf("%s is acknowledged and held by %d devices, %v", name, len(info.Versions[0].HeldBy), err)
 				}
@@ -383,7 +388,7 @@ func TestCopiesDoNotComeInTime(t *testing.T) {
 		if _, err := m.CreateKey(t.Context(), spec); err != nil {
 			t.Errorf("again: %v", err)
 		}
-		if err := m.DeleteKey(t.Context(), "k", time.Second); err != nil {
+		if err := clustertest.DeleteAfter(t.Context(), m.Node, "k", time.Second); err != nil {
 			t.Fatal(err)
 		}
 		key, _ := m.View().Key("k")
@@ -436,7 +441,7 @@ func TestCryptoInterfaces(t *testing.T) {
 		if _, err := key.Sign(nil, weak[:], crypto.SHA1); !errors.Is(err, fsm.NotAllowed) {
 			t.Fatalf("SHA-1 without permission: %v", err)
 		}
-		if _, err := key.Sign(nil, clustertest.Digest[:], crypto.Hash(0)); !errors.Is(err, fsm.NotAllowed) {
+		if _, err := m.Client().KeySign(ctx, api.SignRequest{Key: "rsa", Inputs: [][]byte{clustertest.Digest[:]}}); !errors.Is(err, fsm.NotAllowed) {
 			t.Fatalf("an unnamed digest without permission: %v", err)
 		}
 		legacy, err := m.CreateKey(ctx, node.KeySpec{Name: "legacy", Type: hsm.RSA2048, Legacy: true})
@@ -456,7 +461,9 @@ func TestCryptoInterfaces(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		shared, err := agree.Derive(ctx, &peer.PublicKey)
+		der, err := x509.MarshalPKIXPublicKey(&peer.PublicKey)
+		clustertest.Must(t, err)
+		shared, err := m.Client().Derive(ctx, "agree", der)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -468,7 +475,8 @@ func TestCryptoInterfaces(t *testing.T) {
 		if want, err := mine.ECDH(theirs); err != nil || !bytes.Equal(want, shared) {
 			t.Fatalf("the two sides differ: %v", err)
 		}
-		mac, err := f.Create(m, "mac", hsm.AES128).MAC(ctx, []byte("message"))
+		f.Create(m, "mac", hsm.AES128)
+		mac, err := m.Client().MAC(ctx, "mac", []byte("message"))
 		if err != nil || len(mac) != 16 {
 			t.Fatalf("MAC: %x, %v", mac, err)
 		}

@@ -73,7 +73,7 @@ func TestABareNameDecryptsWithAnyEnabledVersion(t *testing.T) {
 		}
 
 		// The approvers of a rule sign one version, so no other may be used.
-		rule, err := m.OpenKeyRule(ctx, "k", 1, nil, node.CeremonyOptions{})
+		rule, err := clustertest.OpenKeyRule(ctx, m.Node, "k", 1, nil, node.CeremonyOptions{})
 		clustertest.Must(t, err)
 		f.Approve(rule.ID, 1)
 		f.Approve(clustertest.PendingCeremony(f.Cluster, decrypt("k", 1)), 1)

@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/internal/keys"
+	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -24,40 +25,40 @@ func TestRights(t *testing.T) {
 		alice := clustertest.AddUser(f, "alice", []string{"app/"}, fsm.Create|fsm.Sign|fsm.List)
 		bob := clustertest.AddUser(f, "bob", []string{"app/"}, fsm.Sign)
 		ctx, k := t.Context(), clustertest.KeysOf(m.Node)
-		sign := func(caller node.Caller, key string) error {
-			_, err := m.UseKey(ctx, caller, node.KeyUse{Key: key, Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256})
+		sign := func(caller local.Caller, key string) error {
+			_, err := clustertest.UseAs(ctx, m.Node, caller, keys.Operation{Key: key, Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256})
 			return err
 		}
-		if err := k.Create(ctx, clustertest.LocalCaller(alice), keys.Spec{Name: "other/k", Type: hsm.ECDSAP256}); !errors.Is(err, fsm.NotAllowed) {
+		if err := k.Create(ctx, alice, keys.Spec{Name: "other/k", Type: hsm.ECDSAP256}); !errors.Is(err, fsm.NotAllowed) {
 			t.Fatalf("create outside the prefix: %v", err)
 		}
-		if err := k.Create(ctx, clustertest.LocalCaller(alice), keys.Spec{Name: "app/k", Type: hsm.ECDSAP256, Usage: fsm.Sign}); err != nil {
+		if err := k.Create(ctx, alice, keys.Spec{Name: "app/k", Type: hsm.ECDSAP256, Usage: fsm.Sign}); err != nil {
 			t.Fatal(err)
 		}
 		only := []dkek.Fingerprint{alice.Fingerprint}
-		if err := k.Create(ctx, clustertest.LocalCaller(alice), keys.Spec{Name: "app/hers", Type: hsm.ECDSAP256, Clients: only}); err != nil {
+		if err := k.Create(ctx, alice, keys.Spec{Name: "app/hers", Type: hsm.ECDSAP256, Clients: only}); err != nil {
 			t.Fatal(err)
 		}
 		f.Create(m, "theirs", hsm.ECDSAP256)
 		for _, c := range []struct {
-			who     node.Caller
+			who     local.Caller
 			key     string
 			allowed bool
 		}{
 			{alice, "app/k", true}, {bob, "app/k", true}, {alice, "app/hers", true}, {bob, "app/hers", false},
-			{m.Self(), "app/hers", false}, {m.Self(), "theirs", true}, {alice, "theirs", false},
-			{node.Caller{Kind: node.CallerSocket}, "theirs", false}, {node.Caller{}, "theirs", false},
-			{node.Caller{Kind: node.CallerClient, Fingerprint: dkek.Fingerprint{1}}, "app/k", false},
-			{node.Caller{Kind: node.CallerSelf, Fingerprint: dkek.Fingerprint{1}}, "theirs", false},
+			{clustertest.Self(m.Node), "app/hers", false}, {clustertest.Self(m.Node), "theirs", true}, {alice, "theirs", false},
+			{local.Caller{Kind: local.CallerSocket}, "theirs", false}, {local.Caller{}, "theirs", false},
+			{local.Caller{Kind: local.CallerClient, Fingerprint: dkek.Fingerprint{1}}, "app/k", false},
+			{local.Caller{Kind: local.CallerSelf, Fingerprint: dkek.Fingerprint{1}}, "theirs", false},
 		} {
 			if err := sign(c.who, c.key); (err == nil) != c.allowed {
 				t.Errorf("%s %q signs with %s: %v, want allowed %v", c.who.Kind, c.who.Name, c.key, err, c.allowed)
 			}
 		}
-		if _, err := m.UseKey(ctx, alice, node.KeyUse{Key: "app/k", Verb: fsm.Derive}); !errors.Is(err, fsm.NotAllowed) {
+		if _, err := clustertest.UseAs(ctx, m.Node, alice, keys.Operation{Key: "app/k", Verb: fsm.Derive}); !errors.Is(err, fsm.NotAllowed) {
 			t.Errorf("a use that the key is not for: %v", err)
 		}
-		page, _, err := k.List(m.View(), nil, clustertest.LocalCaller(alice), keys.Filter{})
+		page, _, err := k.List(m.View(), nil, alice, keys.Filter{})
 		if err != nil || len(page) != 2 {
 			t.Errorf("alice sees %d keys, %v", len(page), err)
 		}

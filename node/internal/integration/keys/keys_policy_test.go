@@ -21,15 +21,15 @@ import (
 )
 
 // setPolicy changes key k with one operator's approval.
-func setPolicy(c *nodetest.Cluster, edit node.KeyPolicyEdit) {
+func setPolicy(c *nodetest.Cluster, edit fsm.KeyPolicyEdit) {
 	c.T.Helper()
-	opened, err := c.Leader().OpenKeyPolicy(c.T.Context(), "k", edit, node.CeremonyOptions{})
+	opened, err := clustertest.OpenKeyPolicy(c.T.Context(), c.Leader().Node, "k", edit, node.CeremonyOptions{})
 	clustertest.Must(c.T, err)
 	c.Approve(opened.ID, 1)
 	c.Done(opened.ID)
 }
 
-func onlyMembers(members ...*nodetest.Member) (edit node.KeyPolicyEdit) {
+func onlyMembers(members ...*nodetest.Member) (edit fsm.KeyPolicyEdit) {
 	for _, m := range members {
 		row, _ := m.View().Member(m.ID())
 		edit.Clients = append(edit.Clients, row.Fingerprint)
@@ -60,23 +60,23 @@ func TestAKeyOutlivesAMemberThatItCountedOn(t *testing.T) {
 		stays, leaves := c.Leader(), c.Follower()
 		named := onlyMembers(leaves).Clients
 		clustertest.Call(c, stays, api.KeyCreate, api.KeyCreateRequest{Name: "k", Type: string(hsm.ECDSAP256), Copies: 3}, new(api.Key))
-		setPolicy(c, node.KeyPolicyEdit{Clients: named})
+		setPolicy(c, fsm.KeyPolicyEdit{Clients: named})
 		clustertest.RotateKey(c, leaves)
 		wantWarning(c, api.TopicKeyClients, "")
 		clustertest.Call(c, stays, api.MemberRemove, api.MemberRemoveRequest{Node: leaves.Name}, new(api.Ack))
 		leaves.Crash()
 
 		wantWarning(c, api.TopicKeyClients, "nobody can use key k")
-		setPolicy(c, node.KeyPolicyEdit{AddClients: onlyMembers(stays).Clients})
+		setPolicy(c, fsm.KeyPolicyEdit{AddClients: onlyMembers(stays).Clients})
 		wantWarning(c, api.TopicKeyClients, "--remove-client "+named[0].String())
-		setPolicy(c, node.KeyPolicyEdit{RemoveClients: named})
+		setPolicy(c, fsm.KeyPolicyEdit{RemoveClients: named})
 		wantWarning(c, api.TopicKeyClients, "")
 
 		wantWarning(c, api.TopicCopies, "nodectl key set")
-		_, err := stays.RotateKey(t.Context(), "k", fsm.RequestID{})
+		_, err := stays.Client().KeyRotate(t.Context(), api.KeyRequest{Key: "k"})
 		wantAdvice(t, err, "nodectl key set k --copies 2")
-		setPolicy(c, node.KeyPolicyEdit{Copies: new(2)})
-		_, err = stays.RotateKey(t.Context(), "k", fsm.RequestID{})
+		setPolicy(c, fsm.KeyPolicyEdit{Copies: new(2)})
+		_, err = stays.Client().KeyRotate(t.Context(), api.KeyRequest{Key: "k"})
 		clustertest.Must(t, err)
 		wantWarning(c, api.TopicCopies, "")
 		clustertest.CheckSignAt(t, stays, "k")
@@ -109,13 +109,13 @@ func TestARestoreTakesBackAPolicyButNotItsApprovers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := ruled{nodetest.StartWith(t, 3, nodetest.Options{Operators: 4}), t}
 		r.create("k", hsm.ECDSAP256)
-		file, edit := clustertest.Backup(t, r.Cluster), node.KeyPolicyEdit{Clients: []dkek.Fingerprint{{1}}}
+		file, edit := clustertest.Backup(t, r.Cluster), fsm.KeyPolicyEdit{Clients: []dkek.Fingerprint{{1}}}
 		setPolicy(r.Cluster, edit)
 		r.setRule("k")
 		virtualtime.Sleep(5 * time.Second)
 		clustertest.LoseLogs(r.Cluster)
 		clustertest.RestoreAll(t, r.Cluster, r.Members, file, operator.Restore{AcceptLoss: true})
-		opened, err := r.Leader().OpenKeyPolicy(t.Context(), "k", edit, node.CeremonyOptions{})
+		opened, err := clustertest.OpenKeyPolicy(t.Context(), r.Leader().Node, "k", edit, node.CeremonyOptions{})
 		clustertest.Must(t, err)
 		r.Approve(opened.ID, 1)
 		if key, _ := r.Leader().View().Key("k"); opened.Terms.Rule == nil || key.Policy.Clients != nil {
@@ -129,7 +129,7 @@ func TestALogKeyStaysWithEveryMember(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{Hosted: true, Configure: func(m *nodetest.Member) { m.Config.LogKeys = []string{"k"} }})
 		clustertest.MakeKey(t, c.Leader(), "k")
-		_, err := c.Leader().OpenKeyPolicy(t.Context(), "k", onlyMembers(c.Members[:2]...), node.CeremonyOptions{})
+		_, err := clustertest.OpenKeyPolicy(t.Context(), c.Leader().Node, "k", onlyMembers(c.Members[:2]...), node.CeremonyOptions{})
 		wantAdvice(t, err, c.Members[2].Name+" could not restart")
 		setPolicy(c, onlyMembers(c.Members...))
 	})
@@ -141,10 +141,10 @@ func TestAScheduleGoesOnAfterTheNewestVersionIsDestroyed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := startScheduled(t)
 		s.after(24 * time.Hour)
-		clustertest.Must(t, s.Leader().DeleteKey(t.Context(), "k@2", time.Second))
+		clustertest.Must(t, clustertest.DeleteAfter(t.Context(), s.Leader().Node, "k@2", time.Second))
 		s.after(25 * time.Hour)
 		wantWarning(s.Cluster, api.TopicRotation, "the newest version is deleted: k.")
-		_, err := s.Leader().RotateKey(t.Context(), "k", fsm.RequestID{})
+		_, err := s.Leader().Client().KeyRotate(t.Context(), api.KeyRequest{Key: "k"})
 		clustertest.Must(t, err)
 		wantWarning(s.Cluster, api.TopicRotation, "")
 		if n := s.after(24 * time.Hour); n != 4 {
@@ -157,14 +157,14 @@ func TestAdviceAboutKeysAtCommandVersion10(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		m := nodetest.StartWith(t, 1, nodetest.Options{Configure: func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(10) }}).Leader()
-		rotate := func() error { _, err := m.RotateKey(t.Context(), "k", fsm.RequestID{}); return err }
+		rotate := func() error { _, err := m.Client().KeyRotate(t.Context(), api.KeyRequest{Key: "k"}); return err }
 		clustertest.MakeKey(t, m, "k")
 		clustertest.Must(t, rotate())
-		clustertest.Must(t, m.DeleteKey(t.Context(), "k@2", time.Hour))
+		clustertest.Must(t, clustertest.DeleteAfter(t.Context(), m.Node, "k@2", time.Hour))
 		wantAdvice(t, rotate(), "nodectl key undelete k@2")
-		clustertest.Must(t, m.UndeleteKey(t.Context(), "k@2"))
+		clustertest.Must(t, clustertest.ErrOf(m.Client().KeyUndelete(t.Context(), api.KeyRequest{Key: "k@2"})))
 		clustertest.Must(t, rotate())
-		_, err := m.OpenKeyPolicy(t.Context(), "k", onlyMembers(m), node.CeremonyOptions{})
+		_, err := clustertest.OpenKeyPolicy(t.Context(), m.Node, "k", onlyMembers(m), node.CeremonyOptions{})
 		wantAdvice(t, err, "nodectl cluster upgrade")
 		_, err = m.CreateKey(t.Context(), node.KeySpec{Name: "hasCapitals", Type: hsm.AES256})
 		wantAdvice(t, err, "nodectl cluster upgrade")

@@ -45,7 +45,7 @@ func TestAKnownKeyDoesNotComeBackAsAnotherType(t *testing.T) {
 			clustertest.ImportPlainKey(c, name, clustertest.PlainKey(t, keyType))
 			b, err := keyblob.ParseTokenBlob(bytes.Clone(clustertest.CommittedBlob(t, at, name)))
 			clustertest.Must(t, err)
-			clustertest.Must(t, at.DeleteKey(t.Context(), name, time.Millisecond))
+			clustertest.Must(t, clustertest.DeleteAfter(t.Context(), at.Node, name, time.Millisecond))
 			virtualtime.Sleep(2 * time.Minute)
 			b.Type, b.Public = other, nil
 			blob, err := b.Bytes()
@@ -64,7 +64,7 @@ func TestTheRecipientOfAnImportGoesByItsPins(t *testing.T) {
 		c := nodetest.StartWith(t, 1, nodetest.Options{Operators: 2, Approvals: 2})
 		m := c.Leader()
 		before := m.View() // which a leader that lies may show again
-		opened, err := m.OpenKeyRule(t.Context(), "ruled", 2, nil, node.CeremonyOptions{})
+		opened, err := clustertest.OpenKeyRule(t.Context(), m.Node, "ruled", 2, nil, node.CeremonyOptions{})
 		clustertest.Must(t, err)
 		c.Approve(opened.ID, 2)
 		virtualtime.Sleep(5 * time.Second)
@@ -99,12 +99,12 @@ func TestASecondImportOfABackupKeepsWhatWasEnded(t *testing.T) {
 		h.deleteAside()
 		operator := keybackuptest.Through(h.operator())
 		h.must(keybackuptest.Import(ctx, operator, full, keybackup.Options{Names: []string{"deleted", "ended"}}))
-		h.must(nil, h.Leader().ScheduleRotation(ctx, "ended", 0))
-		h.must(nil, h.Leader().DeleteKey(ctx, "deleted", time.Millisecond))
+		h.must(nil, clustertest.ErrOf(h.Leader().Client().KeySchedule(ctx, api.KeyScheduleRequest{Key: "ended"})))
+		h.must(nil, clustertest.DeleteAfter(ctx, h.Leader().Node, "deleted", time.Millisecond))
 		virtualtime.Sleep(2 * time.Minute)
 		h.must(keybackuptest.Import(ctx, operator, full, keybackup.Options{}))
 		for name, every := range map[string]int64{"ended": 0, "later": 3600} {
-			if key, err := h.Leader().ShowKey(ctx, name); err != nil || key.RotateEverySeconds != every {
+			if key, err := h.Leader().Client().KeyShow(ctx, api.KeyQuery{Key: name}); err != nil || key.RotateEverySeconds != every {
 				t.Errorf("%+v, %v", key, err)
 			}
 		}

@@ -32,7 +32,7 @@ func TestNoClientRotatesADisabledKey(t *testing.T) {
 			clustertest.Call(f.Cluster, m, api.KeyDisable, api.KeyRequest{Key: "k"}, nil)
 			_, err := job.KeyRotate(t.Context(), api.KeyRequest{Key: "k"})
 			wantErrorWith(t, err, "nodectl key enable k@1")
-			_, err = m.RotateKey(t.Context(), "k", node.RequestID{})
+			_, err = m.Client().KeyRotate(t.Context(), api.KeyRequest{Key: "k"})
 			wantErrorWith(t, err, "nodectl key enable k@1")
 			clustertest.Call(f.Cluster, m, api.KeyRotate, api.KeyRequest{Key: "k"}, nil)
 		})
@@ -47,13 +47,13 @@ func TestRotationsAndDeletionsNeedApprovals(t *testing.T) {
 			ctx, job, alice := t.Context(), f.Client(), clustertest.Dial(f.Cluster, f.Operators[0], m)
 			f.Create(m, "idle", hsm.ECDSAP256)
 			for _, name := range []string{"k", "new"} {
-				rule, err := m.OpenKeyRule(ctx, name, 2, nil, node.CeremonyOptions{})
+				rule, err := clustertest.OpenKeyRule(ctx, m.Node, name, 2, nil, node.CeremonyOptions{})
 				clustertest.Must(t, err)
 				f.Approve(rule.ID, 2)
 			}
 			cluster, _ := m.View().Cluster()
 			proposal := fsm.Proposal{Operators: cluster.Operators.Operators, Approvals: 2, Policy: fsm.Policy{DualControl: true}}
-			govern, err := m.OpenGovern(ctx, proposal, node.CeremonyOptions{})
+			govern, err := clustertest.CeremoniesOf(m.Node).OpenOperatorChange(ctx, proposal, node.CeremonyOptions{})
 			clustertest.Must(t, err)
 			f.Approve(govern.ID, 2)
 			_, err = alice.KeyDisable(ctx, api.KeyRequest{Key: "idle"})
@@ -65,8 +65,10 @@ func TestRotationsAndDeletionsNeedApprovals(t *testing.T) {
 			}{
 				{"client", func() error { _, err := job.KeyRotate(ctx, api.KeyRequest{Key: "k"}); return err }},
 				{"operator", func() error { _, err := alice.KeyRotate(ctx, api.KeyRequest{Key: "k"}); return err }},
-				{"host program", func() error { _, err := m.RotateKey(ctx, "k", node.RequestID{}); return err }},
-				{"schedule", func() error { return m.ScheduleRotation(ctx, "k", time.Hour) }},
+				{"host program", func() error { _, err := m.Client().KeyRotate(ctx, api.KeyRequest{Key: "k"}); return err }},
+				{"schedule", func() error {
+					return clustertest.ErrOf(m.Client().KeySchedule(ctx, api.KeyScheduleRequest{Key: "k", RotateEverySeconds: 3600}))
+				}},
 				{"new key with a schedule", func() error {
 					_, err := m.CreateKey(ctx, node.KeySpec{Name: "new", Type: hsm.AES256, RotateEvery: time.Hour})
 					return err
@@ -87,7 +89,7 @@ func TestRotationsAndDeletionsNeedApprovals(t *testing.T) {
 					t.Fatalf("%s: with both approvals: %v", way.name, err)
 				}
 			}
-			clustertest.Must(t, m.ScheduleRotation(ctx, "k", 0))
+			clustertest.Must(t, clustertest.ErrOf(m.Client().KeySchedule(ctx, api.KeyScheduleRequest{Key: "k"})))
 		})
 	}
 }
@@ -98,7 +100,7 @@ func TestNoRuleIsStricterThanThePolicy(t *testing.T) {
 		f := clustertest.Start(t, 1, nodetest.Options{Operators: 3})
 		m, ctx := f.Leader(), t.Context()
 		setRule := func(name string, approvals, signers int) error {
-			opened, err := m.OpenKeyRule(ctx, name, approvals, nil, node.CeremonyOptions{})
+			opened, err := clustertest.OpenKeyRule(ctx, m.Node, name, approvals, nil, node.CeremonyOptions{})
 			if err == nil {
 				f.Approve(opened.ID, signers)
 			}
@@ -106,7 +108,8 @@ func TestNoRuleIsStricterThanThePolicy(t *testing.T) {
 		}
 		setPolicy := func(approvals, signers int) error {
 			cluster, _ := m.View().Cluster()
-			opened, err := m.OpenGovern(ctx, fsm.Proposal{Operators: cluster.Operators.Operators, Approvals: approvals}, node.CeremonyOptions{})
+			opened, err := clustertest.CeremoniesOf(m.Node).OpenOperatorChange(ctx,
+				fsm.Proposal{Operators: cluster.Operators.Operators, Approvals: approvals}, node.CeremonyOptions{})
 			if err == nil {
 				f.Approve(opened.ID, signers)
 			}

@@ -34,7 +34,7 @@ func startScheduled(t *testing.T) *scheduled {
 func (s *scheduled) after(d time.Duration) uint32 {
 	s.ahead.Add(int64(d))
 	time.Sleep(35 * time.Second)
-	key, err := s.Leader().ShowKey(s.T.Context(), "k")
+	key, err := s.Leader().Client().KeyShow(s.T.Context(), api.KeyQuery{Key: "k"})
 	clustertest.Must(s.T, err)
 	return key.Newest
 }

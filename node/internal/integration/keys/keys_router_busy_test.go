@@ -49,7 +49,7 @@ func TestABusyResponseIsNoSuccess(t *testing.T) {
 		defer m.Device.Heal()
 
 		op := keys.Operation{Key: "k", Verb: fsm.MAC, Input: []byte("message")}
-		result, err := clustertest.KeysOf(m.Node).Perform(ctx, clustertest.LocalCaller(m.Self()), op)
+		result, err := clustertest.UseAs(ctx, m.Node, clustertest.Self(m.Node), op)
 		if !errors.Is(err, context.DeadlineExceeded) {
 			t.Errorf("Perform = %x, %v, want the context's error", result.Output, err)
 		}

@@ -14,8 +14,8 @@ import (
 	"github.com/keycustodian/keycustodian/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -97,7 +97,7 @@ func TestADeviceThatComesBackGetsWork(t *testing.T) {
 				asked := slices.DeleteFunc(slices.Clone(f.Members), func(other *nodetest.Member) bool { return other == m && !c.asked })
 				sign := func(caller int) error {
 					at := asked[caller%len(asked)]
-					_, err := at.UseKey(t.Context(), at.Self(), node.KeyUse{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256})
+					_, err := clustertest.Use(t.Context(), at.Node, keys.Operation{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256})
 					return err
 				}
 				if c.named {
@@ -164,7 +164,7 @@ func TestACancelledUseIsNoFailure(t *testing.T) {
 		m := f.Members[0]
 		failures := func(ctx context.Context) float64 {
 			t.Helper()
-			if _, err := m.UseKey(ctx, m.Self(), node.KeyUse{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256,
+			if _, err := clustertest.Use(ctx, m.Node, keys.Operation{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256,
 				Here: true}); err == nil {
 				t.Error("it is signed")
 			}

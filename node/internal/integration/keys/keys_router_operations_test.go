@@ -24,6 +24,7 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -49,8 +50,8 @@ func TestOthersWorkForADevice(t *testing.T) {
 		for range 16 {
 			working.Go(func() {
 				for ctx.Err() == nil {
-					if _, err := m.UseKey(t.Context(), m.Self(),
-						node.KeyUse{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256}); err != nil {
+					if _, err := clustertest.Use(t.Context(), m.Node,
+						keys.Operation{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256}); err != nil {
 						t.Error(err)
 					}
 					done.Add(1)
@@ -102,17 +103,17 @@ func TestDevicesShareEveryOperation(t *testing.T) {
 			t.Fatal(err)
 		}
 		everywhere(f.Fixture, "r")
-		use := func(u node.KeyUse) func() ([]byte, error) {
+		use := func(u keys.Operation) func() ([]byte, error) {
 			return func() ([]byte, error) {
-				used, err := m.UseKey(t.Context(), m.Self(), u)
+				used, err := clustertest.Use(t.Context(), m.Node, u)
 				return used.Output, err
 			}
 		}
-		sealed, err := use(node.KeyUse{Key: "a", Verb: fsm.Encrypt, Input: []byte("value")})()
+		sealed, err := use(keys.Operation{Key: "a", Verb: fsm.Encrypt, Input: []byte("value")})()
 		if err != nil {
 			t.Fatal(err)
 		}
-		encrypted, err := use(node.KeyUse{Key: "r", Verb: fsm.Encrypt, Input: []byte("value"), Hash: crypto.SHA256})()
+		encrypted, err := use(keys.Operation{Key: "r", Verb: fsm.Encrypt, Input: []byte("value"), Hash: crypto.SHA256})()
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -125,12 +126,12 @@ func TestDevicesShareEveryOperation(t *testing.T) {
 			t.Fatal(err)
 		}
 		for what, do := range map[string]func() ([]byte, error){
-			"encrypt": use(node.KeyUse{Key: "a", Verb: fsm.Encrypt, Input: []byte("value")}),
-			"decrypt": use(node.KeyUse{Key: "a", Verb: fsm.Decrypt, Input: sealed}),
-			"RSA":     use(node.KeyUse{Key: "r", Verb: fsm.Decrypt, Input: encrypted, Hash: crypto.SHA256}),
-			"derive":  use(node.KeyUse{Key: "k", Verb: fsm.Derive, Input: public}),
-			"MAC":     use(node.KeyUse{Key: "a", Verb: fsm.MAC, Input: []byte("message")}),
-			"random":  func() ([]byte, error) { return m.Random(t.Context(), 32) },
+			"encrypt": use(keys.Operation{Key: "a", Verb: fsm.Encrypt, Input: []byte("value")}),
+			"decrypt": use(keys.Operation{Key: "a", Verb: fsm.Decrypt, Input: sealed}),
+			"RSA":     use(keys.Operation{Key: "r", Verb: fsm.Decrypt, Input: encrypted, Hash: crypto.SHA256}),
+			"derive":  use(keys.Operation{Key: "k", Verb: fsm.Derive, Input: public}),
+			"MAC":     use(keys.Operation{Key: "a", Verb: fsm.MAC, Input: []byte("message")}),
+			"random":  func() ([]byte, error) { return m.Client().Random(t.Context(), 32) },
 		} {
 			var working sync.WaitGroup
 			began, each := time.Now(), 50
@@ -192,8 +193,8 @@ func TestDevicesShareABatch(t *testing.T) {
 			t.Fatal(err)
 		}
 		for i, signature := range response.Signatures {
-			if err := key.Verify(t.Context(), request.Inputs[i], signature, crypto.SHA256); err != nil {
-				t.Fatalf("signature %d: %v", i, err)
+			if !ecdsa.VerifyASN1(key.Public().(*ecdsa.PublicKey), request.Inputs[i], signature) {
+				t.Fatalf("signature %d is not valid", i)
 			}
 		}
 	})
@@ -229,7 +230,7 @@ func TestALongValueIsEncryptedOnce(t *testing.T) {
 			}
 			for range n {
 				for _, size := range sizes {
-					if _, err := m.UseKey(t.Context(), m.Self(), node.KeyUse{Key: "a", Verb: fsm.Encrypt, Input: make([]byte, size)}); err != nil {
+					if _, err := clustertest.Use(t.Context(), m.Node, keys.Operation{Key: "a", Verb: fsm.Encrypt, Input: make([]byte, size)}); err != nil {
 						t.Fatal(err)
 					}
 				}
@@ -267,7 +268,8 @@ func TestASoftwareDeviceKeepsItsUses(t *testing.T) {
 		for range 8 {
 			callers.Go(func() {
 				for range 10 {
-					used, err := m.UseKey(t.Context(), m.Self(), node.KeyUse{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256})
+					used, err := clustertest.Use(t.Context(), m.Node,
+						keys.Operation{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256})
 					if err != nil || used.Node != m.ID() {
 						t.Errorf("signed by %v, %v", used.Node, err)
 					}
@@ -310,12 +312,12 @@ func TestTheLoadOfTokensIsShown(t *testing.T) {
 		var callers sync.WaitGroup
 		defer callers.Wait()
 		defer cancel()
-		use := node.KeyUse{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256, Here: true}
+		use := keys.Operation{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256, Here: true}
 		for _, m := range f.Members {
 			for range 10 {
 				callers.Go(func() {
 					for ctx.Err() == nil {
-						m.UseKey(ctx, m.Self(), use)
+						clustertest.Use(ctx, m.Node, use)
 					}
 				})
 			}

@@ -16,6 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	remote "github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
@@ -29,7 +30,7 @@ func wantNewWait(t *testing.T, m *nodetest.Member, notes []string, name string) 
 	if v := clustertest.FirstVersion(m, name); v.State != fsm.Pending || time.Until(time.UnixMilli(v.DeleteAfter)) < fsm.DefaultDeleteWait-time.Hour {
 		t.Fatalf("%s is %s, until %v", name, v.State, time.UnixMilli(v.DeleteAfter))
 	}
-	if err := m.UndeleteKey(t.Context(), name); err != nil {
+	if _, err := m.Client().KeyUndelete(t.Context(), api.KeyRequest{Key: name}); err != nil {
 		t.Fatal(err)
 	}
 }
@@ -39,11 +40,11 @@ func TestWaitsBeginAgainAtARestore(t *testing.T) {
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {
 		c, _ := clustertest.StartBackedUp(t)
-		if err := c.Leader().DeleteKey(t.Context(), "k-0", time.Minute); err != nil {
+		if err := clustertest.DeleteAfter(t.Context(), c.Leader().Node, "k-0", time.Minute); err != nil {
 			t.Fatal(err)
 		}
 		file := clustertest.Backup(t, c)
-		if err := c.Leader().UndeleteKey(t.Context(), "k-0"); err != nil {
+		if _, err := c.Leader().Client().KeyUndelete(t.Context(), api.KeyRequest{Key: "k-0"}); err != nil {
 			t.Fatal(err)
 		}
 		clustertest.LoseLogs(c)
@@ -60,11 +61,11 @@ func TestWaitsBeginAgainAfterAPutBack(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
 		f.Create(f.Leader(), "tables", hsm.AES256)
-		if err := f.Leader().DeleteKey(t.Context(), "tables", 30*time.Second); err != nil {
+		if err := clustertest.DeleteAfter(t.Context(), f.Leader().Node, "tables", 30*time.Second); err != nil {
 			t.Fatal(err)
 		}
 		f.RestoreHost(func() {
-			if err := f.Leader().UndeleteKey(t.Context(), "tables"); err != nil {
+			if _, err := f.Leader().Client().KeyUndelete(t.Context(), api.KeyRequest{Key: "tables"}); err != nil {
 				t.Fatal(err)
 			}
 		})
@@ -87,11 +88,11 @@ func TestAPinnedRuleHoldsForDeletionsAfterARestore(t *testing.T) {
 		r.create("root", hsm.ECDSAP256)
 		r.create("kept", hsm.ECDSAP256)
 		client := r.Client()
-		if err := r.Leader().DeleteKey(t.Context(), "kept", time.Hour); err != nil {
+		if err := clustertest.DeleteAfter(t.Context(), r.Leader().Node, "kept", time.Hour); err != nil {
 			t.Fatal(err)
 		}
 		rollBack := backUp()
-		if err := r.Leader().UndeleteKey(t.Context(), "kept"); err != nil {
+		if _, err := r.Leader().Client().KeyUndelete(t.Context(), api.KeyRequest{Key: "kept"}); err != nil {
 			t.Fatal(err)
 		}
 		r.setRule("root")
@@ -108,7 +109,7 @@ func TestAPinnedRuleHoldsForDeletionsAfterARestore(t *testing.T) {
 		rollBack()
 		var err error
 		r.Eventually("the rule is not missing", func() bool {
-			err = r.Leader().DeleteKey(t.Context(), "root", time.Millisecond)
+			err = clustertest.DeleteAfter(t.Context(), r.Leader().Node, "root", time.Millisecond)
 			return !errors.Is(err, &api.Error{Code: api.CodeNoQuorum})
 		})
 		r.pending(err)
@@ -134,7 +135,7 @@ func TestAReinstatedRuleEnablesNoDeletedVersionDuringAnUpgrade(t *testing.T) {
 		older := func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(fsm.UndeleteDisabledSince - 1) }
 		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true, Operators: 3, Configure: older})
 		f.Create(f.Leader(), "leaked", hsm.ECDSAP256)
-		clustertest.Must(t, f.Leader().DeleteKey(t.Context(), "leaked", time.Hour))
+		clustertest.Must(t, clustertest.DeleteAfter(t.Context(), f.Leader().Node, "leaked", time.Hour))
 		for _, m := range f.Members {
 			m.Config.Memory.ReadUpTo(0)
 			m.Restart()
@@ -160,7 +161,7 @@ func TestAMemberWithoutThePinAsksTheOthers(t *testing.T) {
 		virtualtime.Sleep(5 * time.Second)
 		rollBack()
 		r.Eventually("the deletion waits for approvals", func() bool {
-			err := away.DeleteKey(t.Context(), "root", time.Millisecond)
+			err := clustertest.DeleteAfter(t.Context(), away.Node, "root", time.Millisecond)
 			if err == nil {
 				t.Fatal("the key is deleted without approvals")
 			}
@@ -181,7 +182,7 @@ func TestAProgramGoesOnWaitingAfterAPutBack(t *testing.T) {
 		f.RestoreHost(func() {
 			r.setRule("root")
 			go func() {
-				ended <- m.DeleteKey(node.WithApproval(t.Context(), node.ApprovalOptions{Wait: time.Hour}), "root", time.Hour)
+				ended <- clustertest.DeleteAfter(keys.WithApproval(t.Context(), keys.ApprovalOptions{Wait: time.Hour}), m.Node, "root", time.Hour)
 			}()
 		})
 		f.NewIncarnation(t)
@@ -189,7 +190,7 @@ func TestAProgramGoesOnWaitingAfterAPutBack(t *testing.T) {
 		if len(ended) > 0 {
 			t.Fatalf("the caller did not go on waiting: %v", <-ended)
 		}
-		r.approve(r.pending(m.DeleteKey(t.Context(), "root", time.Hour)), 0, 1)
+		r.approve(r.pending(clustertest.DeleteAfter(t.Context(), m.Node, "root", time.Hour)), 0, 1)
 		if err := <-ended; err != nil {
 			t.Fatal(err)
 		}
@@ -229,7 +230,7 @@ func TestARemovedRuleIsPutBackBeforeACeremonyOpens(t *testing.T) {
 			for _, name := range strings.Split("abcdefghijk", "") {
 				r.setRule(name)
 			}
-			removal, err := r.Leader().OpenKeyRule(t.Context(), "k", 0, nil, node.CeremonyOptions{})
+			removal, err := clustertest.OpenKeyRule(t.Context(), r.Leader().Node, "k", 0, nil, node.CeremonyOptions{})
 			clustertest.Must(t, err)
 			r.approve(removal.ID, 0, 1)
 			virtualtime.Sleep(5 * time.Second)
@@ -238,7 +239,7 @@ func TestARemovedRuleIsPutBackBeforeACeremonyOpens(t *testing.T) {
 			f.Network.Delay(f.Leader().Host, m.Host, 40*time.Millisecond)
 		}
 		f.NewIncarnation(t)
-		opened, err := far.OpenKeyPolicy(t.Context(), "k", onlyMembers(far), node.CeremonyOptions{})
+		opened, err := clustertest.OpenKeyPolicy(t.Context(), far.Node, "k", onlyMembers(far), node.CeremonyOptions{})
 		clustertest.Must(t, err)
 		virtualtime.Sleep(10 * time.Second)
 		r.approve(opened.ID, 0)

@@ -19,7 +19,7 @@ func TestARemovedApproverIsAddedAgain(t *testing.T) {
 		govern := func(more ...fsm.Operator) {
 			t.Helper()
 			proposal := fsm.Proposal{Operators: append(more, r.Operators[0].Public(), r.Operators[3].Public()), Approvals: 1}
-			opened, err := r.Leader().OpenGovern(t.Context(), proposal, node.CeremonyOptions{Stolen: true})
+			opened, err := clustertest.CeremoniesOf(r.Leader().Node).OpenOperatorChange(t.Context(), proposal, node.CeremonyOptions{Stolen: true})
 			clustertest.Must(t, err)
 			r.approve(opened.ID, 0)
 		}
@@ -38,7 +38,8 @@ func TestARemovedApproverIsAddedAgain(t *testing.T) {
 			govern(former)
 			signs(text, 0, 1)
 		}
-		opened, err := r.Leader().OpenKeyRule(t.Context(), "root", 2, []string{r.Operators[0].Name, r.Operators[3].Name}, node.CeremonyOptions{})
+		opened, err := clustertest.OpenKeyRule(t.Context(), r.Leader().Node, "root", 2, []string{r.Operators[0].Name, r.Operators[3].Name},
+			node.CeremonyOptions{})
 		clustertest.Must(t, err)
 		r.approve(opened.ID, 0, 1)
 		govern()
@@ -54,7 +55,7 @@ func TestARestoreWithoutThePinsEndsARule(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, file := clustertest.StartBackedUp(t)
 		r := ruled{c, t}
-		opened, err := c.Leader().OpenKeyRule(t.Context(), "k-0", 1, nil, node.CeremonyOptions{})
+		opened, err := clustertest.OpenKeyRule(t.Context(), c.Leader().Node, "k-0", 1, nil, node.CeremonyOptions{})
 		clustertest.Must(t, err)
 		r.approve(opened.ID, 0)
 		r.pending(signText(t.Context(), c.Leader(), "k-0", "a"))

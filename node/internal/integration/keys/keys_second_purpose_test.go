@@ -15,6 +15,8 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
+	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -47,24 +49,24 @@ func TestASecondPurposeRequiresItsVerb(t *testing.T) {
 
 		input := clustertest.Digest[:]
 		for i, c := range []struct {
-			use     node.KeyUse
+			use     keys.Operation
 			missing fsm.Verbs
 		}{
-			{node.KeyUse{Key: "aes", Verb: fsm.MAC, Input: input}, fsm.Decrypt},
-			{node.KeyUse{Key: "write-only", Verb: fsm.MAC, Input: input}, fsm.Decrypt},
-			{node.KeyUse{Key: "aes", Verb: fsm.Encrypt, Input: input}, 0},
-			{node.KeyUse{Key: "cmac", Verb: fsm.MAC, Input: input}, 0},
-			{node.KeyUse{Key: "hmac", Verb: fsm.MAC, Input: input}, 0},
-			{node.KeyUse{Key: "rsa", Verb: fsm.Decrypt, Input: pkcs1["rsa"], Scheme: hsm.PKCS1v15}, fsm.Sign},
-			{node.KeyUse{Key: "rsa", Verb: fsm.Decrypt, Input: oaep["rsa"]}, 0},
-			{node.KeyUse{Key: "decrypting", Verb: fsm.Decrypt, Input: pkcs1["decrypting"], Scheme: hsm.PKCS1v15}, 0},
-			{node.KeyUse{Key: "rsa", Verb: fsm.Sign, Input: input, Scheme: hsm.PKCS1v15}, fsm.Decrypt},
-			{node.KeyUse{Key: "rsa", Verb: fsm.Sign, Input: input, Hash: crypto.SHA256}, 0},
-			{node.KeyUse{Key: "signing", Verb: fsm.Sign, Input: input, Scheme: hsm.PKCS1v15}, 0},
+			{keys.Operation{Key: "aes", Verb: fsm.MAC, Input: input}, fsm.Decrypt},
+			{keys.Operation{Key: "write-only", Verb: fsm.MAC, Input: input}, fsm.Decrypt},
+			{keys.Operation{Key: "aes", Verb: fsm.Encrypt, Input: input}, 0},
+			{keys.Operation{Key: "cmac", Verb: fsm.MAC, Input: input}, 0},
+			{keys.Operation{Key: "hmac", Verb: fsm.MAC, Input: input}, 0},
+			{keys.Operation{Key: "rsa", Verb: fsm.Decrypt, Input: pkcs1["rsa"], Scheme: hsm.PKCS1v15}, fsm.Sign},
+			{keys.Operation{Key: "rsa", Verb: fsm.Decrypt, Input: oaep["rsa"]}, 0},
+			{keys.Operation{Key: "decrypting", Verb: fsm.Decrypt, Input: pkcs1["decrypting"], Scheme: hsm.PKCS1v15}, 0},
+			{keys.Operation{Key: "rsa", Verb: fsm.Sign, Input: input, Scheme: hsm.PKCS1v15}, fsm.Decrypt},
+			{keys.Operation{Key: "rsa", Verb: fsm.Sign, Input: input, Hash: crypto.SHA256}, 0},
+			{keys.Operation{Key: "signing", Verb: fsm.Sign, Input: input, Scheme: hsm.PKCS1v15}, 0},
 		} {
 			sufficient := clustertest.AddUser(f, fmt.Sprint("sufficient-", i), []string{""}, c.use.Verb|c.missing)
-			for _, caller := range []node.Caller{sufficient, m.Self()} {
-				if _, err := m.UseKey(t.Context(), caller, c.use); err != nil {
+			for _, caller := range []local.Caller{sufficient, clustertest.Self(m.Node)} {
+				if _, err := clustertest.UseAs(t.Context(), m.Node, caller, c.use); err != nil {
 					t.Errorf("%s with %s, as %s: %v", c.use.Verb, c.use.Key, caller.Name, err)
 				}
 			}
@@ -72,7 +74,7 @@ func TestASecondPurposeRequiresItsVerb(t *testing.T) {
 				continue
 			}
 			lacking := clustertest.AddUser(f, fmt.Sprint("lacking-", i), []string{""}, fsm.AllVerbs&^c.missing)
-			_, err := m.UseKey(t.Context(), lacking, c.use)
+			_, err := clustertest.UseAs(t.Context(), m.Node, lacking, c.use)
 			hint := fmt.Sprintf("client set %s --add-verbs %s", lacking.Name, c.missing)
 			if !errors.Is(err, fsm.NotAllowed) || !strings.Contains(hints.ForError(err), hint) {
 				t.Errorf("%s with %s: got %v, want a refusal with %q", c.use.Verb, c.use.Key, err, hint)

@@ -9,8 +9,10 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
+	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -23,7 +25,7 @@ func TestANodeBehindRotatesAKey(t *testing.T) {
 		leader, behind := f.Leader(), f.Follower()
 		f.Network.Delay(leader.Host, behind.Host, 100*time.Millisecond)
 		f.Create(leader, "k", hsm.Ed25519)
-		if key, err := behind.RotateKey(t.Context(), "k", fsm.RequestID{}); err != nil || key.Version() != 2 {
+		if key, err := behind.Client().KeyRotate(t.Context(), api.KeyRequest{Key: "k"}); err != nil || key.Newest != 2 {
 			t.Errorf("%v", err)
 		}
 	})
@@ -39,12 +41,12 @@ func TestAHalfReadLogDecidesNothing(t *testing.T) {
 		f.Create(leader, "k", hsm.ECDSAP256)
 		behind.Crash()
 		for i := range 200 { // more than Raft sends in one message
-			if err := leader.LabelKey(t.Context(), "k", map[string]string{"n": fmt.Sprint(i)}); err != nil {
+			if _, err := leader.Client().KeyLabels(t.Context(), api.KeyLabelsRequest{Key: "k", Labels: map[string]string{"n": fmt.Sprint(i)}}); err != nil {
 				t.Fatal(err)
 			}
 		}
 		alice := clustertest.AddUser(f, "alice", []string{"k"}, fsm.Sign)
-		if _, err := leader.RotateKey(t.Context(), "k", fsm.RequestID{}); err != nil {
+		if _, err := leader.Client().KeyRotate(t.Context(), api.KeyRequest{Key: "k"}); err != nil {
 			t.Fatal(err)
 		}
 		f.Network.Delay(leader.Host, behind.Host, 100*time.Millisecond)
@@ -54,10 +56,10 @@ func TestAHalfReadLogDecidesNothing(t *testing.T) {
 		if key, ok := behind.View().Key("k"); ok && key.Newest == 2 {
 			t.Fatal("the whole log has been read")
 		}
-		use := node.KeyUse{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256}
+		use := keys.Operation{Key: "k", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256}
 		// The node's own use comes first: before it refused alice, the node would ask a majority in any case.
-		for _, caller := range []node.Caller{behind.Self(), alice} {
-			if used, err := behind.UseKey(t.Context(), caller, use); err != nil || used.Version != 2 {
+		for _, caller := range []local.Caller{clustertest.Self(behind.Node), alice} {
+			if used, err := clustertest.UseAs(t.Context(), behind.Node, caller, use); err != nil || used.Version != 2 {
 				t.Errorf("%s: version %d: %v", caller.Name, used.Version, err)
 			}
 		}

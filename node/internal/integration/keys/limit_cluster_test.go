@@ -272,7 +272,7 @@ func TestUsesThatNeedApprovalsAreNotCounted(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := startLimitFixture(t, nodetest.Options{})
-		rule, err := f.Leader().OpenKeyRule(t.Context(), "db/a", 1, nil, node.CeremonyOptions{})
+		rule, err := clustertest.OpenKeyRule(t.Context(), f.Leader().Node, "db/a", 1, nil, node.CeremonyOptions{})
 		clustertest.Must(t, err)
 		f.Approve(rule.ID, 1)
 		f.Done(rule.ID)

@@ -79,7 +79,7 @@ func (b *boards) boot(ahead time.Duration, members ...*nodetest.Member) {
 func (b *boards) deleteOrders() time.Time {
 	b.t.Helper()
 	due := time.Now().Add(deletionWait)
-	clustertest.Must(b.t, b.Leader().DeleteKey(b.t.Context(), "orders", deletionWait))
+	clustertest.Must(b.t, clustertest.DeleteAfter(b.t.Context(), b.Leader().Node, "orders", deletionWait))
 	return due
 }
 
@@ -154,7 +154,7 @@ func TestOneWrongClockIsOutvoted(t *testing.T) {
 func TestAWrongClockDoesNotCloseOtherMembersCeremonies(t *testing.T) {
 	withBoards(t, func(t *testing.T, b *boards) {
 		opener := b.Follower()
-		opened, err := opener.OpenKeyExport(t.Context(), "ca", node.CeremonyOptions{})
+		opened, err := clustertest.OpenKeyExport(t.Context(), opener.Node, "ca", node.CeremonyOptions{})
 		clustertest.Must(t, err)
 		b.setClocks(tenYears, b.Leader())
 		virtualtime.Sleep(2 * time.Minute)
@@ -292,8 +292,8 @@ func TestADeletionThatCommitsAfterTheCorrectionKeepsItsWait(t *testing.T) {
 		stalledUntil.Store(new(time.Now().Add(15 * time.Second)))
 		time.AfterFunc(time.Second, func() { b.setClocks(month, b.Members...) })
 		due := time.Now().Add(deletionWait)
-		_ = b.Leader().DeleteKey(t.Context(), "orders", deletionWait) // it may time out, but commits
-		b.wantDestroyedAt(due, 20*time.Second)                        // the period starts at the commit
+		_ = clustertest.DeleteAfter(t.Context(), b.Leader().Node, "orders", deletionWait) // it may time out, but commits
+		b.wantDestroyedAt(due, 20*time.Second)                                            // the period starts at the commit
 	})
 }
 

@@ -61,7 +61,7 @@ func TestOnlyRunningTimeCountsForADeletion(t *testing.T) {
 				m.Start()
 				virtualtime.Sleep(5 * time.Second)
 
-				key, err := m.ShowKey(t.Context(), "orders")
+				key, err := m.Client().KeyShow(t.Context(), api.KeyQuery{Key: "orders"})
 				clustertest.Must(t, err)
 				v := key.Versions[0]
 				left := time.Duration(v.DeleteInSeconds) * time.Second
@@ -93,9 +93,9 @@ func TestClocksThatWereAheadLeaveNoTrace(t *testing.T) {
 				b.wantSigns(guest, false)
 
 				b.Create(b.Leader(), "leaked", hsm.AES256)
-				clustertest.Must(t, b.Leader().DeleteKey(t.Context(), "leaked", time.Millisecond))
+				clustertest.Must(t, clustertest.DeleteAfter(t.Context(), b.Leader().Node, "leaked", time.Millisecond))
 				virtualtime.Sleep(2 * time.Second)
-				if err := b.Leader().UndeleteKey(t.Context(), "leaked"); err == nil {
+				if _, err := b.Leader().Client().KeyUndelete(t.Context(), api.KeyRequest{Key: "leaked"}); err == nil {
 					t.Error("a later deletion is delayed")
 				}
 			})
@@ -192,7 +192,7 @@ func TestAWrongTimeFromThePreviousReleaseIsCorrected(t *testing.T) {
 		b.wantSigns(app, true)
 		b.wantDestroyedAt(b.deleteOrders(), 0)
 		b.wantWarning("nodectl cluster upgrade")
-		_, err := m.Upgrade(t.Context())
+		_, err := m.Client().ClusterUpgrade(t.Context(), api.UpgradeRequest{})
 		clustertest.Must(t, err)
 		virtualtime.Sleep(clockPoll + time.Second)
 		b.wantNoClockWarning()

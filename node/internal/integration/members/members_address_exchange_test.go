@@ -63,7 +63,7 @@ func (m moves) serves(name string) {
 // given tells a member the current address of another one.
 func (m moves) given(to, of int) {
 	m.t.Helper()
-	found, err := m.c.Members[to].Reconnect(m.t.Context(), m.c.Members[of].Addr())
+	found, err := clustertest.MembersOf(m.c.Members[to].Node).Reconnect(m.t.Context(), m.c.Members[of].Addr())
 	if err != nil || found != m.c.Members[of].ID() {
 		m.t.Fatalf("%s does not meet %s: %v, %v", m.c.Members[to].Name, m.c.Members[of].Name, found, err)
 	}

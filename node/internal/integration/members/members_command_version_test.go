@@ -241,7 +241,7 @@ func TestBelowTheFloorOnlyNewCommandsAreRefused(t *testing.T) {
 			t.Fatalf("want a refusal that names %s and the upgrade, got %v", dead.Name, err)
 		}
 		clustertest.MakeKey(t, c.Leader(), "other")
-		clustertest.Must(t, c.Leader().DisableKey(t.Context(), "other"))
+		clustertest.Must(t, clustertest.ErrOf(c.Leader().Client().KeyDisable(t.Context(), api.KeyRequest{Key: "other"})))
 
 		clustertest.Must(t, c.Leader().ProposeAs(t.Context(), operator, &fsm.MemberRemove{Node: deadID}))
 		clustertest.Must(t, c.Follower().ProposeAs(t.Context(), operator, schedule))

@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -34,7 +35,7 @@ func TestANodeThatDiffersStops(t *testing.T) {
 		f := clustertest.Start(t, 3, nodetest.Options{})
 		m := f.Follower()
 		f.Create(f.Leader(), "k", hsm.Ed25519)
-		if err := f.Leader().LabelKey(t.Context(), "k", map[string]string{"colour": "green"}); err != nil {
+		if _, err := f.Leader().Client().KeyLabels(t.Context(), api.KeyLabelsRequest{Key: "k", Labels: map[string]string{"colour": "green"}}); err != nil {
 			t.Fatal(err)
 		}
 		f.Eventually("it has that", func() bool { return m.View().Index() >= f.Leader().View().Index() })
@@ -50,7 +51,7 @@ func TestANodeThatDiffersStops(t *testing.T) {
 				t.Errorf("%s stopped: %v", other.Name, err)
 			}
 		}
-		if err := f.Leader().LabelKey(t.Context(), "k", nil); err != nil && !errors.Is(err, node.ErrOutcomeUnknown) {
+		if _, err := f.Leader().Client().KeyLabels(t.Context(), api.KeyLabelsRequest{Key: "k"}); err != nil && !errors.Is(err, node.ErrOutcomeUnknown) {
 			t.Errorf("the others: %v", err)
 		}
 	})
@@ -79,13 +80,14 @@ func TestADivergedNodeIsReplacedWithoutLosingItsKeys(t *testing.T) {
 		agreed := diverged.View().Index()
 
 		signer := f.Create(diverged, "signer", hsm.Ed25519)
-		contested := f.Create(diverged, "contested", hsm.AES256)
-		rotated, err := diverged.RotateKey(ctx, "rotated", node.RequestID{1})
+		f.Create(diverged, "contested", hsm.AES256)
+		_, err := diverged.Client().KeyRotate(client.WithRequestID(ctx, node.RequestID{1}), api.KeyRequest{Key: "rotated"})
 		must(err)
 		ciphertexts := map[string][]byte{} // by the name that the version has after the repair
-		for ref, key := range map[string]*node.Key{"contested-diverged@1": contested, "rotated-diverged@2": rotated} {
-			ciphertexts[ref], err = key.Encrypt(ctx, []byte("plaintext"), nil)
+		for ref, key := range map[string]string{"contested-diverged@1": "contested@1", "rotated-diverged@2": "rotated@2"} {
+			sealed, err := diverged.Encrypt(ctx, key, []byte("plaintext"), nil)
 			must(err)
+			ciphertexts[ref] = sealed.Ciphertext
 		}
 		virtualtime.Sleep(time.Second)
 		f.CrashAll(f.Members...)
@@ -142,9 +144,7 @@ func TestADivergedNodeIsReplacedWithoutLosingItsKeys(t *testing.T) {
 		for _, m := range f.Members {
 			must(m.Err())
 			for ref, ciphertext := range ciphertexts {
-				key, err := m.Key(ctx, ref)
-				must(err)
-				if plaintext, err := key.DecryptContext(ctx, ciphertext, nil); string(plaintext) != "plaintext" {
+				if plaintext, err := m.Decrypt(ctx, ref, ciphertext, nil); string(plaintext) != "plaintext" {
 					t.Errorf("%s decrypts %q with %s: %v", m.Name, plaintext, ref, err)
 				}
 			}

@@ -83,9 +83,9 @@ func TestAMemberCanBeRemovedOnceItsQuarantinedKeyIsAdopted(t *testing.T) {
 			c := nodetest.Start(t, 3)
 			adopter, holder := c.Members[0], c.Members[1]
 			clustertest.QuarantineAt(t, c, node.KeySpec{Name: "payroll", Type: keyType}, adopter, holder)
-			operator, err := adopter.CallerOf(c.Operators[0].Public().Fingerprint())
+			operator, err := clustertest.CallerOf(adopter.Node, c.Operators[0].Public().Fingerprint())
 			clustertest.Must(t, err)
-			_, err = adopter.AdoptAside(t.Context(), operator, clustertest.ObjectSummary(adopter.Node).Quarantined[0].Slot, "")
+			_, err = clustertest.KeysOf(adopter.Node).Adopt(t.Context(), operator, clustertest.ObjectSummary(adopter.Node).Quarantined[0].Slot, "")
 			clustertest.Must(t, err)
 			virtualtime.Sleep(5 * time.Second)
 			if len(clustertest.ObjectSummary(holder.Node).Quarantined) != 1 {

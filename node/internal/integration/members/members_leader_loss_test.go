@@ -88,7 +88,7 @@ func lostInDrill(t *testing.T, point string) {
 	clustertest.MakeKeys(t, c.Leader(), "k", 2)
 	m := c.Follower()
 	there := clustertest.PauseAt(m, point)
-	opened, err := m.OpenDrill(t.Context(), node.CeremonyOptions{Node: m.ID(), Sample: 2})
+	opened, err := clustertest.CeremoniesOf(m.Node).OpenDrill(t.Context(), node.CeremonyOptions{Node: m.ID(), Sample: 2})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -107,7 +107,8 @@ func lostInGovern(t *testing.T, point string) {
 	next := nodetest.NewOperator("next")
 	m := c.Follower()
 	there := clustertest.PauseAt(m, point)
-	opened, err := m.OpenGovern(t.Context(), fsm.Proposal{Operators: []fsm.Operator{next.Public()}, Approvals: 1}, node.CeremonyOptions{})
+	opened, err := clustertest.CeremoniesOf(m.Node).OpenOperatorChange(t.Context(), fsm.Proposal{Operators: []fsm.Operator{next.Public()}, Approvals: 1},
+		node.CeremonyOptions{})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -116,7 +117,7 @@ func lostInGovern(t *testing.T, point string) {
 	c.Eventually("the others have pinned the new set", func() bool {
 		return !slices.ContainsFunc(c.Members, func(m *nodetest.Member) bool { return m.Node != nil && clustertest.Pinned(m.Node).Number != 2 })
 	})
-	drill, err := c.Leader().OpenDrill(t.Context(), node.CeremonyOptions{Node: m.ID()})
+	drill, err := clustertest.CeremoniesOf(c.Leader().Node).OpenDrill(t.Context(), node.CeremonyOptions{Node: m.ID()})
 	if err != nil {
 		t.Fatal(err)
 	}

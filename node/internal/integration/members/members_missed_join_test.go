@@ -52,7 +52,7 @@ func TestAMemberCatchesUpThatMissedTheLeadersJoin(t *testing.T) {
 				away, old, joined := missJoin(t, c, tc.replace)
 				if tc.rotate {
 					for _, m := range []*nodetest.Member{joined, old} {
-						_, err := m.RotateNodeKey(t.Context())
+						_, err := clustertest.MembersOf(m.Node).RotateNodeKey(t.Context())
 						clustertest.Must(t, err)
 					}
 				}

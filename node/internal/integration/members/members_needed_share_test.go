@@ -29,7 +29,7 @@ func needSilentHolder(c *nodetest.Cluster) (silent *nodetest.Member) {
 func setDualControl(c *nodetest.Cluster, on bool) {
 	cluster, _ := c.Leader().View().Cluster()
 	proposal := fsm.Proposal{Operators: cluster.Operators.Operators, Approvals: 2, Policy: fsm.Policy{DualControl: on}, EndsDualControl: !on}
-	opened, err := c.Leader().OpenGovern(c.T.Context(), proposal, node.CeremonyOptions{})
+	opened, err := clustertest.CeremoniesOf(c.Leader().Node).OpenOperatorChange(c.T.Context(), proposal, node.CeremonyOptions{})
 	clustertest.Must(c.T, err)
 	c.Approve(opened.ID, 2)
 	c.Done(opened.ID)
@@ -103,9 +103,9 @@ func TestAHolderIsRemovedOnceTheOthersHaveGoodShares(t *testing.T) {
 		}
 		virtualtime.Sleep(time.Second)
 		past := clustertest.LocalOf(c.Leader().Node) // as if the node had checked before the loss was reported
-		caller, err := c.Leader().CallerOf(operator)
+		caller, err := clustertest.CallerOf(c.Leader().Node, operator)
 		clustertest.Must(t, err)
-		if _, err := past.Propose(t.Context(), past.NewCommand(clustertest.LocalCaller(caller), local.NewRequestID(), removal)); !errors.Is(err,
+		if _, err := past.Propose(t.Context(), past.NewCommand(caller, local.NewRequestID(), removal)); !errors.Is(err,
 			fsm.WrongState) {
 			t.Fatalf("the state takes the removal: %v", err)
 		}

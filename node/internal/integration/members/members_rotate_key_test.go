@@ -76,7 +76,7 @@ func TestRotateEveryNodesKey(t *testing.T) {
 		id := clustertest.OpenProvision(t, c.Leader(), node.CeremonyOptions{Node: target.ID()})
 		c.Approve(id, 1)
 		c.Done(id)
-		drilled, err := c.Leader().OpenDrill(t.Context(), node.CeremonyOptions{})
+		drilled, err := clustertest.CeremoniesOf(c.Leader().Node).OpenDrill(t.Context(), node.CeremonyOptions{})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -108,7 +108,7 @@ func TestFormerKeyOpensNothing(t *testing.T) {
 			if letsIn(m.Node, stolen) {
 				t.Errorf("%s accepts the former key of %s", m.Name, victim.Name)
 			}
-			if _, err := m.CallerOf(stolen); err == nil {
+			if _, err := clustertest.CallerOf(m.Node, stolen); err == nil {
 				t.Errorf("%s knows the former key of %s", m.Name, victim.Name)
 			}
 			if m != victim {
@@ -159,7 +159,7 @@ func TestRotateWhileAMemberIsAway(t *testing.T) {
 			}
 		}
 		for _, m := range others {
-			if _, err := m.RotateNodeKey(t.Context()); err != nil {
+			if _, err := clustertest.MembersOf(m.Node).RotateNodeKey(t.Context()); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -168,7 +168,7 @@ func TestRotateWhileAMemberIsAway(t *testing.T) {
 			if clustertest.NodeKeyCount(m.Node) != 2 {
 				t.Errorf("%s has %d keys while %s does not know the new one", m.Name, clustertest.NodeKeyCount(m.Node), away.Name)
 			}
-			if _, err := m.RotateNodeKey(t.Context()); !errors.Is(err, fsm.WrongState) {
+			if _, err := clustertest.MembersOf(m.Node).RotateNodeKey(t.Context()); !errors.Is(err, fsm.WrongState) {
 				t.Errorf("%s rotates its key again: %v", m.Name, err)
 			}
 			next := secret.Random(secret.KeySize) // the reseal must keep both keys
@@ -196,7 +196,7 @@ func TestRotationIsFinishedAfterACrash(t *testing.T) {
 				m := c.Follower()
 				old := m.Fingerprint()
 				s := clustertest.HoldAt(m, point)
-				go m.RotateNodeKey(contextOf(m.Node))
+				go clustertest.MembersOf(m.Node).RotateNodeKey(contextOf(m.Node))
 				s.Kill(c, m)
 				c.Eventually("the key is rotated", func() bool { return m.Fingerprint() != old })
 				clustertest.AwaitNodeKey(c, m)
@@ -217,7 +217,7 @@ func TestRotationWaitsForCeremonies(t *testing.T) {
 		m := c.Follower()
 		old := m.Fingerprint()
 		id := clustertest.OpenReshare(t, c.Leader(), node.CeremonyOptions{})
-		if _, err := m.RotateNodeKey(t.Context()); !errors.Is(err, fsm.WrongState) {
+		if _, err := clustertest.MembersOf(m.Node).RotateNodeKey(t.Context()); !errors.Is(err, fsm.WrongState) {
 			t.Errorf("rotated amid a ceremony: %v", err)
 		}
 		if m.Fingerprint() != old || clustertest.NodeKeyCount(m.Node) != 1 {
@@ -241,7 +241,7 @@ func TestAHolderThatCannotBeFollowedMakesAReshareDue(t *testing.T) {
 		c := nodetest.Start(t, 3)
 		clustertest.AwaitDevices(c)
 		holder := c.Follower()
-		fresh, err := holder.RotateNodeKey(t.Context())
+		fresh, err := clustertest.MembersOf(holder.Node).RotateNodeKey(t.Context())
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -321,7 +321,7 @@ func TestCommittedKeySurvivesAFailedWrite(t *testing.T) {
 			return nil
 		})
 
-		_, err := m.RotateNodeKey(t.Context())
+		_, err := clustertest.MembersOf(m.Node).RotateNodeKey(t.Context())
 		if !errors.Is(err, diskErr) || !errors.Is(err, node.ErrOutcomeUnknown) {
 			t.Errorf("got %v, want the disk error and an unknown outcome", err)
 		}

@@ -42,7 +42,8 @@ func TestOperatorsEnableANewCommandVersion(t *testing.T) {
 			}
 		}
 		installThisBuild(c.Members[:2]...)
-		if _, err := c.Members[0].Upgrade(t.Context()); !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), c.Members[2].Name) {
+		if _, err := c.Members[0].Client().ClusterUpgrade(t.Context(), api.UpgradeRequest{}); !errors.Is(err, fsm.WrongState) ||
+			!strings.Contains(err.Error(), c.Members[2].Name) {
 			t.Fatalf("with an older member: %v", err)
 		}
 		wantStatus(fsm.MinLiveVersion, 0)
@@ -71,11 +72,11 @@ func TestAnUpgradeAsksTheMembersAgain(t *testing.T) {
 		other := clustertest.LocalOf(c.Members[(slices.Index(c.Members, leader)+1)%3].Node)
 		clustertest.StatusOnSocket(t.Context(), leader.Node) // the leader keeps the members' answers for a moment
 		other.SetMaxVersionForTest(fsm.MinLiveVersion)
-		if _, err := leader.Upgrade(t.Context()); !errors.Is(err, fsm.WrongState) {
+		if _, err := leader.Client().ClusterUpgrade(t.Context(), api.UpgradeRequest{}); !errors.Is(err, fsm.WrongState) {
 			t.Fatalf("just after a member has returned to an older build: %v", err)
 		}
 		other.SetMaxVersionForTest(fsm.CommandVersion)
-		if _, err := leader.Upgrade(t.Context()); err != nil {
+		if _, err := leader.Client().ClusterUpgrade(t.Context(), api.UpgradeRequest{}); err != nil {
 			t.Errorf("just after its upgrade: %v", err)
 		}
 	})

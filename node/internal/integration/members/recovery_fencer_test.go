@@ -85,7 +85,7 @@ func wantWarning(t *testing.T, c *nodetest.Cluster, m *nodetest.Member, want str
 // wantSplitObstacles checks how many diverged or fenced members block a rekey.
 func wantSplitObstacles(t *testing.T, m *nodetest.Member, want int) {
 	t.Helper()
-	check, err := m.CheckRekey(t.Context(), dkek.NodeID{}, dkek.NodeID{})
+	check, err := clustertest.CeremoniesOf(m.Node).CheckRekey(t.Context(), dkek.NodeID{}, dkek.NodeID{})
 	if got := strings.Count(strings.Join(check.Obstacles, ""), "has diverged or was fenced"); err != nil || got != want {
 		t.Fatalf("want %d obstacles for split members, got %q, %v", want, check.Obstacles, err)
 	}
@@ -114,9 +114,9 @@ func TestLostMembersAreFencedAndTheirKeysRescued(t *testing.T) {
 		browser := clustertest.NewBrowser(t, c, c.Operators[0].Key)
 		wantRefusals := func(m *nodetest.Member) {
 			t.Helper()
-			_, useErr := m.Random(t.Context(), 8)
+			_, useErr := m.Client().Random(t.Context(), 8)
 			_, createErr := m.CreateKey(t.Context(), node.KeySpec{Name: "refused", Type: hsm.AES256})
-			for _, err := range []error{useErr, createErr, m.DisableKey(t.Context(), "k-0"), m.Ready()} {
+			for _, err := range []error{useErr, createErr, clustertest.ErrOf(m.Client().KeyDisable(t.Context(), api.KeyRequest{Key: "k-0"})), m.Ready()} {
 				if !errors.Is(err, local.ErrFenced) {
 					t.Fatalf("%s: want ErrFenced, got %v", m.Name, err)
 				}
@@ -237,7 +237,7 @@ func TestAFencedMemberErasesAndServesNothingForTheOthers(t *testing.T) {
 		shares := sharesOf(fenced)
 		c.Network.Isolate(fenced.Host)
 		virtualtime.Sleep(30 * time.Second)
-		clustertest.Must(t, old[0].DeleteKey(t.Context(), "k-0", time.Second))
+		clustertest.Must(t, clustertest.DeleteAfter(t.Context(), old[0].Node, "k-0", time.Second))
 		id := clustertest.OpenReshare(t, old[0], node.CeremonyOptions{Holders: holders, Threshold: 2})
 		for _, o := range c.Operators {
 			clustertest.Must(t, o.Approve(t.Context(), old[0].Node, id))
@@ -327,7 +327,7 @@ func TestAFencedLeaderRefusesItsHostAndItsFollowers(t *testing.T) {
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
-		if err := follower.DisableKey(ctx, "kept"); err == nil {
+		if _, err := follower.Client().KeyDisable(ctx, api.KeyRequest{Key: "kept"}); err == nil {
 			t.Error("the fenced leader committed a follower's change")
 		}
 	})

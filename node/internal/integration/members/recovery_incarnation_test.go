@@ -108,7 +108,7 @@ func TestAFollowerAcceptsChangesAsSoonAsAHostHasGoneOn(t *testing.T) {
 		c.Network.Delay(c.Leader().Host, far.Host, 40*time.Millisecond)
 		createKey(t, c, "lost")
 		goOn()
-		clustertest.Must(t, far.LabelKey(t.Context(), "kept", map[string]string{"a": "b"}))
+		clustertest.Must(t, clustertest.ErrOf(far.Client().KeyLabels(t.Context(), api.KeyLabelsRequest{Key: "kept", Labels: map[string]string{"a": "b"}})))
 		goOn()
 		_, err := far.CreateKey(t.Context(), node.KeySpec{Name: "new", Type: hsm.AES256})
 		clustertest.Must(t, err)
@@ -137,7 +137,7 @@ func TestANewKeyAtAMemberThatMissedTheNewIncarnation(t *testing.T) {
 				once.Do(goOn)
 			}
 		}, nil)
-		if err := create("meanwhile"); !errors.Is(away.Explain(err), &api.Error{Code: api.CodeNoQuorum}) {
+		if err := create("meanwhile"); !errors.Is(clustertest.APIOf(away.Node).ToAPIError(err), &api.Error{Code: api.CodeNoQuorum}) {
 			t.Fatalf("a key for the incarnation before: %v", err)
 		}
 		clustertest.Must(t, create("meanwhile"))

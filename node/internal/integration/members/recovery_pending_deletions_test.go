@@ -8,6 +8,7 @@ import (
 	"github.com/keycustodian/keycustodian/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -20,9 +21,9 @@ func TestARestoreLeavesTimeToCancelADeletion(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 1, nodetest.Options{Policy: node.Policy{DeleteWait: time.Minute.Milliseconds()}})
 		createKey(t, c, "k")
-		clustertest.Must(t, c.Leader().DeleteKey(t.Context(), "k", time.Minute))
+		clustertest.Must(t, clustertest.DeleteAfter(t.Context(), c.Leader().Node, "k", time.Minute))
 		file := clustertest.Backup(t, c)
-		clustertest.Must(t, c.Leader().UndeleteKey(t.Context(), "k"))
+		clustertest.Must(t, clustertest.ErrOf(c.Leader().Client().KeyUndelete(t.Context(), api.KeyRequest{Key: "k"})))
 		clustertest.LoseLogs(c)
 		r := must(clustertest.PlanRestore(t, c, c.Members, file, operator.Restore{AcceptLoss: true}))
 		wantNote(t, r.Review(), "k@1")

@@ -49,7 +49,7 @@ func TestRestoreRefusesABackupThatDoesNotFit(t *testing.T) {
 		without := clustertest.Backup(t, c)
 		late := c.Add()
 		rotated := c.Members[1]
-		if _, err := rotated.RotateNodeKey(t.Context()); err != nil {
+		if _, err := clustertest.MembersOf(rotated.Node).RotateNodeKey(t.Context()); err != nil {
 			t.Fatal(err)
 		}
 		c.Eventually("all know the new key", func() bool {
@@ -87,7 +87,7 @@ func TestRestoreRefusesFormerOperators(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{Operators: 2})
 		before := clustertest.Backup(t, c)
 		proposal := fsm.Proposal{Operators: []fsm.Operator{c.Operators[0].Public()}, Approvals: 1}
-		opened, err := c.Leader().OpenGovern(t.Context(), proposal, node.CeremonyOptions{})
+		opened, err := clustertest.CeremoniesOf(c.Leader().Node).OpenOperatorChange(t.Context(), proposal, node.CeremonyOptions{})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -115,7 +115,7 @@ func TestRestoreKeepsThePresentRulesAndNodeKeys(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, file := clustertest.StartBackedUp(t)
 		proposal := fsm.Proposal{Operators: []fsm.Operator{c.Operators[0].Public()}, Approvals: 1, Policy: fsm.Policy{Copies: 2}}
-		opened, err := c.Leader().OpenGovern(t.Context(), proposal, node.CeremonyOptions{})
+		opened, err := clustertest.CeremoniesOf(c.Leader().Node).OpenOperatorChange(t.Context(), proposal, node.CeremonyOptions{})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -155,8 +155,8 @@ func TestRestoreBringsOperatorsToANodeThatLagged(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{Operators: 2})
 		lags := c.Follower()
 		lags.Crash()
-		opened, err := c.Leader().OpenGovern(t.Context(), fsm.Proposal{Operators: []fsm.Operator{c.Operators[0].Public()}, Approvals: 1},
-			node.CeremonyOptions{})
+		opened, err := clustertest.CeremoniesOf(c.Leader().Node).OpenOperatorChange(t.Context(),
+			fsm.Proposal{Operators: []fsm.Operator{c.Operators[0].Public()}, Approvals: 1}, node.CeremonyOptions{})
 		if err != nil {
 			t.Fatal(err)
 		}

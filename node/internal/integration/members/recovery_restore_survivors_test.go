@@ -184,7 +184,7 @@ func TestRestoreWithEnoughHolders(t *testing.T) {
 			m, ok := c.Leader().View().Member(replaced.ID())
 			return ok && m.Device != nil && m.Device.KCV == [8]byte{}
 		})
-		opened, err := c.Leader().OpenProvision(t.Context(), node.CeremonyOptions{Node: replaced.ID()})
+		opened, err := clustertest.CeremoniesOf(c.Leader().Node).OpenProvision(t.Context(), node.CeremonyOptions{Node: replaced.ID()})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -206,7 +206,7 @@ func TestRestoreVoidsWhatIsOpen(t *testing.T) {
 			t.Fatal(err)
 		}
 		clustertest.AwaitCopies(t, c, c.Members[0], 3, "k")
-		opened, err := c.Leader().OpenReshare(t.Context(), node.CeremonyOptions{})
+		opened, err := clustertest.CeremoniesOf(c.Leader().Node).OpenReshare(t.Context(), node.CeremonyOptions{})
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -15,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
@@ -115,11 +116,12 @@ func TestARestoredMinorityDoesNotWin(t *testing.T) {
 
 		others[0].Start()
 		virtualtime.Sleep(10 * time.Second)
-		if err := restored.LabelKey(f.t.Context(), "k-0", nil); !errors.Is(err, node.ErrNoLeader) || !strings.Contains(err.Error(), "restore") {
+		if _, err := restored.Client().KeyLabels(f.t.Context(), api.KeyLabelsRequest{Key: "k-0"}); !errors.Is(err, node.ErrNoLeader) ||
+			!strings.Contains(err.Error(), "restore") {
 			f.t.Fatalf("a change with one restored member and one other: %v", err)
 		}
-		use := node.KeyUse{Key: "k-0", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256}
-		if _, err := restored.UseKey(f.t.Context(), restored.Self(), use); !errors.Is(err, node.ErrNoLeader) {
+		use := keys.Operation{Key: "k-0", Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256}
+		if _, err := clustertest.Use(f.t.Context(), restored.Node, use); !errors.Is(err, node.ErrNoLeader) {
 			f.t.Errorf("a use with the rights of the backup: %v", err)
 		}
 		runs(f.t, restored, others[0])

@@ -94,7 +94,7 @@ func TestAnEmbeddingProgramReopensARestoredNode(t *testing.T) {
 		}
 		f.a.Node, err = node.Open(f.t.Context(), config)
 		clustertest.Must(f.t, err)
-		clustertest.Must(f.t, f.a.EnterPIN(f.t.Context(), clustertest.SecretOf(nodetest.PIN)))
+		clustertest.Must(f.t, clustertest.DeviceOf(f.a.Node).EnterPIN(f.t.Context(), clustertest.SecretOf(nodetest.PIN)))
 		if _, err := f.a.Reopen(f.t.Context()); err == nil {
 			f.t.Fatal("a running node was reopened")
 		}
@@ -207,7 +207,7 @@ func TestARestoreFencesLostNodesWithUnknownKeys(t *testing.T) {
 		}
 		// The restore lists a key that the node has since replaced twice.
 		for range 2 {
-			_, err := second.RotateNodeKey(f.t.Context())
+			_, err := clustertest.MembersOf(second.Node).RotateNodeKey(f.t.Context())
 			clustertest.Must(f.t, err)
 			virtualtime.Sleep(time.Minute)
 		}

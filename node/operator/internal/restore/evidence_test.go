@@ -10,6 +10,8 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator/internal/restore"
@@ -75,7 +77,7 @@ func TestANewerBackupOutranksTheSurvivor(t *testing.T) {
 func TestALostVersionNumberIsSkipped(t *testing.T) {
 	run(t, func(t *testing.T, f *fixture) {
 		f.save("old.backup", f.view(), f.a)
-		_, err := f.Leader().RotateKey(t.Context(), "db", clustertest.RequestID(1))
+		_, err := f.Leader().Client().KeyRotate(client.WithRequestID(t.Context(), clustertest.RequestID(1)), api.KeyRequest{Key: "db"})
 		clustertest.Must(t, err)
 		f.CrashAll()
 
@@ -223,7 +225,7 @@ func TestAConflictingVersionIsALoss(t *testing.T) {
 			}
 		}
 		other := f.save("other.backup", f.fork(early, maker, &fsm.KeyRotate{Name: "db", Material: material}), maker)
-		_, err := f.Leader().RotateKey(t.Context(), "db", clustertest.RequestID(1))
+		_, err := f.Leader().Client().KeyRotate(client.WithRequestID(t.Context(), clustertest.RequestID(1)), api.KeyRequest{Key: "db"})
 		clustertest.Must(t, err)
 		f.view()
 

@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
 	"github.com/keycustodian/keycustodian/node/operator/internal/restore"
@@ -31,7 +32,7 @@ type fixture struct {
 	config  operator.Config
 	path    string // of the cluster file, which only locates the list of accepted members
 	dir     string
-	app     node.Caller
+	app     local.Caller
 	a, b, c signer // the members, also after they have stopped
 	reads   int    // how many slow tasks the last collection has started; reading a backup is one
 
@@ -232,7 +233,7 @@ func wantBase(t *testing.T, result *restore.Result, view *fsm.View) {
 	}
 }
 
-func hasClient(view *fsm.View, client node.Caller) bool {
+func hasClient(view *fsm.View, client local.Caller) bool {
 	_, ok := view.Client(client.Fingerprint)
 	return ok
 }

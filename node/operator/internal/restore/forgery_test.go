@@ -9,6 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/clusterfile"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/operator/internal/restore"
@@ -98,10 +99,10 @@ func TestEveryForgedDifferenceIsInTheReview(t *testing.T) {
 	run(t, func(t *testing.T, f *fixture) {
 		early := f.view()
 		clustertest.MakeKey(t, f.Leader(), "stopped")
-		clustertest.Must(t, f.Leader().DisableKey(t.Context(), "stopped"))
+		clustertest.Must(t, clustertest.ErrOf(f.Leader().Client().KeyDisable(t.Context(), api.KeyRequest{Key: "stopped"})))
 		f.Approve(clustertest.OpenStricterRule(f.Cluster, "stopped", 1), 1)
 		clustertest.MakeKey(t, f.Leader(), "paused")
-		clustertest.Must(t, f.Leader().DisableKey(t.Context(), "paused"))
+		clustertest.Must(t, clustertest.ErrOf(f.Leader().Client().KeyDisable(t.Context(), api.KeyRequest{Key: "paused"})))
 		clustertest.MakeKeys(t, f.Leader(), "z", 12)
 		var disableMany, enableMany []fsm.Body
 		for key := range f.view().Keys("z", "" /* after */) {
@@ -225,7 +226,7 @@ func TestTheOperatorsFollowFromTheClusterFile(t *testing.T) {
 		cluster, _ := old.Cluster()
 		proposal := fsm.Proposal{Approvals: 1, Operators: cluster.Operators.Operators, Policy: cluster.Policy}
 		proposal.Policy.Copies = 1
-		change, err := f.Leader().OpenGovern(t.Context(), proposal, node.CeremonyOptions{})
+		change, err := clustertest.CeremoniesOf(f.Leader().Node).OpenOperatorChange(t.Context(), proposal, node.CeremonyOptions{})
 		clustertest.Must(t, err)
 		f.Approve(change.ID, 1)
 		changed := f.view()

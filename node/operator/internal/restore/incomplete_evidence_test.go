@@ -33,7 +33,7 @@ func TestAChangeOfOperatorsThatOnlyAPinShowsIsALoss(t *testing.T) {
 		cluster, _ := old.Cluster()
 		proposal := fsm.Proposal{Approvals: 1, Operators: cluster.Operators.Operators, Policy: cluster.Policy}
 		proposal.Policy.Copies = 1
-		change, err := f.Leader().OpenGovern(t.Context(), proposal, node.CeremonyOptions{})
+		change, err := clustertest.CeremoniesOf(f.Leader().Node).OpenOperatorChange(t.Context(), proposal, node.CeremonyOptions{})
 		clustertest.Must(t, err)
 		f.Approve(change.ID, 1)
 		f.view()
