@@ -23,8 +23,8 @@ type Workload struct {
 	// ID identifies the workload. An approval is matched to a workload by ID alone.
 	//
 	// It is normally the [SubjectID] of the JWT's complete subject. If that subject is missing or
-	// ambiguous, ID is unique to one session. A host program that calls its embedded node as a login
-	// presents no JWT, and gets SubjectID("").
+	// ambiguous, ID is unique to one session. Stored requests can have SubjectID(""), for a host program
+	// that called its embedded node as a login, without a JWT.
 	ID dkek.Hash `cbor:"1,keyasint"`
 	// Subject is the JWT's subject for display, which may be truncated or sanitised. It is untrusted
 	// text.

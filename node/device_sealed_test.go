@@ -4,8 +4,8 @@ import (
 	"errors"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/internal/secret"
-	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 )
 
@@ -19,13 +19,18 @@ func TestPartlyUnsealedNodeRejectsPINs(t *testing.T) {
 	if n.Unseal(ctx, l.seal) == nil {
 		t.Fatal("Unseal succeeded although the address is in use")
 	}
-	pin := secret.Take([]byte("12345678"))
+	socket, err := client.New(client.Config{Addresses: []string{"unix:node"}, DialSocket: n.DialSocket})
+	clustertest.Must(t, err)
+	defer socket.Close()
+	pin := []byte("12345678")
 	for name, err := range map[string]error{
-		"EnterSOPIN": clustertest.DeviceOf(n).EnterSOPIN(pin), "EnterPIN": clustertest.DeviceOf(n).EnterPIN(ctx, pin),
-		"ChangePIN": clustertest.DeviceOf(n).ChangePIN(ctx, pin, pin), "UnblockPIN": clustertest.DeviceOf(n).UnblockPIN(ctx, pin, pin),
+		"enter SO-PIN": clustertest.ErrOf(socket.SecretSOPIN(ctx, pin)),
+		"enter PIN":    clustertest.ErrOf(socket.SecretPIN(ctx, pin)),
+		"change PIN":   clustertest.ErrOf(socket.DevicePINChange(ctx, pin, pin)),
+		"unblock PIN":  clustertest.ErrOf(socket.DevicePINUnblock(ctx, pin, pin)),
 	} {
-		if !errors.Is(err, node.ErrSealed) {
-			t.Errorf("%s: got %v, want ErrSealed", name, err)
+		if !errors.Is(err, &api.Error{Code: api.CodeSealed}) {
+			t.Errorf("%s: got %v, want the code %s", name, err, api.CodeSealed)
 		}
 	}
 }

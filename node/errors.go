@@ -30,7 +30,6 @@ var (
 	// the cluster.
 	ErrRebuilding = local.ErrRebuilding
 	// ErrUnchanged indicates that a ceremony was not opened because it would change nothing.
-	// See [CeremonyOptions.IfChanged].
 	ErrUnchanged = local.ErrUnchanged
 	// ErrNotHere indicates that the key cannot be used on this node, and no other node was reached.
 	ErrNotHere = local.ErrNotHere

@@ -4,6 +4,7 @@ import (
 	"crypto"
 	"crypto/rand"
 	"crypto/rsa"
+	"crypto/subtle"
 	"errors"
 	"fmt"
 	"io"
@@ -54,14 +55,22 @@ func (d decrypter) Decrypt(_ io.Reader, ciphertext []byte, opts crypto.Decrypter
 	}
 
 	response, err := d.key.client.KeyDecrypt(d.key.ctx, request)
-	wrongLength := err == nil && len(response.Plaintext) != sessionKeyLen
-	if sessionKeyLen > 0 && (errors.Is(err, &api.Error{Code: api.CodeDecryption}) || wrongLength) {
-		key := make([]byte, sessionKeyLen)
-		rand.Read(key)
-		return key, nil
+	if sessionKeyLen <= 0 {
+		return response.Plaintext, err
 	}
-	if err != nil {
+	if err != nil && !errors.Is(err, &api.Error{Code: api.CodeDecryption}) {
 		return nil, err
 	}
-	return response.Plaintext, nil
+
+	// As in crypto/rsa, the result must not reveal whether the padding was valid. Start with a random key, and
+	// overwrite it in constant time if the plaintext has the expected length.
+	key := make([]byte, sessionKeyLen)
+	rand.Read(key)
+	lengthMatches := subtle.ConstantTimeEq(int32(len(response.Plaintext)), int32(sessionKeyLen))
+	padded := make([]byte, sessionKeyLen)
+	copy(padded, response.Plaintext)
+	subtle.ConstantTimeCopy(lengthMatches, key, padded)
+	clear(padded)
+	clear(response.Plaintext)
+	return key, nil
 }

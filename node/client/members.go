@@ -134,6 +134,9 @@ func (c *Client) setMembersLocked(p Pins) {
 // If all lists are older than the client's own, Refresh changes nothing and returns [ErrOlder]. A client on a Unix
 // socket pins no keys, so Refresh only returns the list.
 func (c *Client) Refresh(ctx context.Context) (api.Cluster, error) {
+	if c.inProcess != nil { // it has no list of members
+		return c.ClusterShow(ctx)
+	}
 	if clusterfile.IsImplicitRefresh(ctx) {
 		return c.refresh(ctx, implicitRefresh)
 	}

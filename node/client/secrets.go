@@ -21,14 +21,14 @@ func (c *Client) Enter(ctx context.Context, name string, response any, secrets .
 }
 
 func (c *Client) enterUntraced(ctx context.Context, name string, response any, secrets [][]byte) (Answer, error) {
+	if c.socket == "" {
+		return Answer{}, errors.New(
+			"client: secrets can only be entered through the node's own socket: the address must be unix:/path")
+	}
 	route, ok := c.routes[name]
 	if !ok || len(route.Secrets) != len(secrets) || len(secrets) == 0 {
 		return Answer{}, fmt.Errorf("client: %s: no such route for %d secrets: "+
 			"check the route's name and its number of secrets in api.Route.Secrets", name, len(secrets))
-	}
-	if c.socket == "" {
-		return Answer{}, errors.New(
-			"client: secrets can only be entered through the node's own socket: the address must be unix:/path")
 	}
 	body, err := api.EncodeSecrets(secrets...)
 	if err != nil {
