@@ -24,7 +24,7 @@ const (
 	AliasReadOnly   Kind = "alias_read_only"   // label: it holds a certified key's alias
 	KeyNotListed    Kind = "key_not_listed"    // the token cannot use a key that it created
 	WrongUsage      Kind = "wrong_usage"       // the key does not allow the operation
-	PairMismatch    Kind = "pair_mismatch"     // certified version, selected version
+	PairMismatch    Kind = "pair_mismatch"     // two key versions: a label selects halves of both
 	ChainLost       Kind = "chain_lost"        // a rollback could not restore a chain
 	DeletionKept    Kind = "deletion_kept"     // key version: a rollback leaves it deleted
 )

@@ -14,8 +14,8 @@ const (
 	MoreRules            Kind = "more_rules"             // a warning lists only some of the rules
 	NoSpareApprover      Kind = "no_spare_approver"      // all of a key's approvers must sign
 	RuleAbovePolicy      Kind = "rule_above_policy"      // approvals: a rule is stricter than the policy
-	RuleTooStrict        Kind = "rule_too_strict"        // policy's and rule's approvals: the rule needs more
-	RuleNeedsOperators   Kind = "rule_needs_operators"   // policy's approvals, missing operators, rule's approvals
+	RuleTooStrict        Kind = "rule_too_strict"        // policy, rule: the rule requires more approvals
+	RuleNeedsOperators   Kind = "rule_needs_operators"   // policy, operators, rule: operators are missing too
 	PlanStopped          Kind = "plan_stopped"           // a plan has stopped half way
 )
 

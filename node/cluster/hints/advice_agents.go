@@ -30,18 +30,17 @@ var agentAdvice = table{
 	cause.KeyNotListed:    "check its type and state with nodectl key show",
 	cause.WrongUsage: "check its usage with nodectl key show; if the usage allows it, " +
 		"the application must select the other half of the key pair",
-	cause.PairMismatch: "select %s by its ID. Alternatively, store a certificate for %s with nodectl key " +
-		"certificate set; if it already has one, remove the certificate of %[1]s",
+	cause.PairMismatch: "select %s by its ID. Alternatively, store a certificate for %s with " +
+		"nodectl key certificate set; if it already has one, remove the certificate of %[1]s",
 	cause.ChainLost:    "the key version may have no certificate until you run nodectl key certificate set",
 	cause.DeletionKept: "to keep the version, run nodectl key undelete %s",
 
 	cause.KMSVersionLost: keepAPIServer + "run nodectl key rotate until there is a version beyond %d" + rewriteSecrets,
 	cause.KMSKeyLost:     keepAPIServer + "create the key again, rotate it beyond version %d" + rewriteSecrets,
-	cause.KMSVersionDisabled: "run nodectl key enable (after nodectl key undelete if the version is deleted), and " +
-		"do not restart kube-apiserver until then; to stop using a version, " +
+	cause.KMSVersionDisabled: "run nodectl key enable (after nodectl key undelete if the version is deleted), " +
+		"and do not restart kube-apiserver until then; to stop using a version, " +
 		"first run nodectl key rotate and rewrite all Kubernetes secrets",
-	cause.KMSNoVersion: "run nodectl key enable if a version is disabled; otherwise create one with nodectl key " +
-		"rotate",
+	cause.KMSNoVersion:      "run nodectl key enable if a version is disabled; otherwise create one with nodectl key rotate",
 	cause.KMSSelfTestFailed: "check the nodes' devices with nodectl device info --node NODE",
 	cause.KMSUnapproved:     "run nodectl key request to get Kubernetes' key operations approved",
 

@@ -46,34 +46,33 @@ var protectionAdvice = table{
 	cause.FetcherBehind: "run nodectl cluster backup fetch --once for each fetcher, " +
 		"and remove any that is gone with nodectl client remove",
 
-	cause.SharesOutdated: "nodectl cluster change --reshare",
-	cause.DrillHoldersDown: "Start them, or reshare among other nodes (nodectl cluster change --reshare --holder " +
-		"NODE)",
-	cause.DrillDueAtNode:  "plug in the spare at %s, and run nodectl dkek drill --node %[1]s",
-	cause.DrillDueAtNodes: "plug in the spare at %s in turn, and run nodectl dkek drill --node NODE",
-	cause.TooFewHoldersLeft: "bring the other share holders back online, or first distribute shares to other nodes " +
-		"(nodectl cluster change --holder NODE)",
+	cause.SharesOutdated:   "nodectl cluster change --reshare",
+	cause.DrillHoldersDown: "Start them, or reshare among other nodes (nodectl cluster change --reshare --holder NODE)",
+	cause.DrillDueAtNode:   "plug in the spare at %s, and run nodectl dkek drill --node %[1]s",
+	cause.DrillDueAtNodes:  "plug in the spare at %s in turn, and run nodectl dkek drill --node NODE",
+	cause.TooFewHoldersLeft: "bring the other share holders back online, " +
+		"or first distribute shares to other nodes (nodectl cluster change --holder NODE)",
 	cause.ShareToRevoke: "to revoke a share, replace the DKEK with nodectl cluster change --rekey " +
 		"(docs/tasks/rekey.md); the old escrow files will still decrypt the keys in old backups",
-	cause.RecoverByShares: "to provision a blank device from the nodes' shares, run nodectl device replace --node " +
-		"NODE --reason TEXT",
-	cause.RecoverByReshare: "create new shares from the escrow or share files of the current DKEK with nodectl " +
-		"cluster change --escrow FILE or --at NODE=COUNT",
-	cause.RecoverNewKeys: "restore a new cluster from the files of the new DKEK %v and a backup made now (nodectl " +
-		"cluster restore --new-cluster), which restores only the %s under that DKEK",
+	cause.RecoverByShares: "to provision a blank device from the nodes' shares, " +
+		"run nodectl device replace --node NODE --reason TEXT",
+	cause.RecoverByReshare: "create new shares from the escrow or share files of the current DKEK with " +
+		"nodectl cluster change --escrow FILE or --at NODE=COUNT",
+	cause.RecoverNewKeys: "restore a new cluster from the files of the new DKEK %v and a backup made now " +
+		"(nodectl cluster restore --new-cluster), which restores only the %s under that DKEK",
 	cause.RecoverOldKeys: "restore a new cluster from both (nodectl cluster restore --new-cluster, " +
 		"docs/repair/restore.md)",
 	cause.NoEscrow:      "To distribute shares to people, run nodectl dkek escrow (docs/tasks/escrow.md)",
 	cause.BackupOverdue: "run nodectl cluster backup, and set backup-dir for scheduled backups",
 	cause.FetcherOverdue: "keep nodectl cluster backup fetch running on another machine " +
-		"(docs/tasks/backups.md#fetch-backups-to-another-site), or remove a fetcher that you no longer use with " +
-		"nodectl client remove NAME",
+		"(docs/tasks/backups.md#fetch-backups-to-another-site), " +
+		"or remove a fetcher that you no longer use with nodectl client remove NAME",
 	cause.QuarantineAtRisk: "adopt or delete those keys first (nodectl device quarantine --node NODE)",
 
 	cause.JoinerWeaker:      "repeat nodectl node setup on %s with --settings-from and a member's config.yaml",
 	cause.JoinerHasSoftware: "to use a card, run nodectl device enroll --blank there, and repeat node setup",
-	cause.RestoredWeaker: "edit each node's configuration, restart the node, and repeat nodectl node setup unless " +
-		"it has joined",
+	cause.RestoredWeaker: "edit each node's configuration, restart the node, " +
+		"and repeat nodectl node setup unless it has joined",
 	cause.JoinerRestarts: "run nodectl node setup again on %s, unless it has joined by then",
 	cause.JoinerAttended: "to change that, repeat nodectl node setup there with --seal-source file:PATH",
 }

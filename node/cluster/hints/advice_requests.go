@@ -24,8 +24,8 @@ var requestAdvice = table{
 	cause.WrongPIN:     "before you try again, run nodectl device info to see how many PIN tries are left",
 	cause.PINBlocked:   "run nodectl device pin unblock on that node",
 	cause.DeviceFailed: "run nodectl device info --node NODE, or nodectl device doctor as root on that node",
-	cause.DecryptionFailed: "check that the ciphertext is intact, and that the key, its version (NAME@2) and --aad " +
-		"are those used to encrypt it",
+	cause.DecryptionFailed: "check that the ciphertext is intact, and that the key, " +
+		"its version (NAME@2) and --aad are those used to encrypt it",
 	cause.Internal: "see the node's log",
 
 	cause.MayBeCommitted:    "retry with the same " + api.HeaderRequest + " header, so that the change is applied only once",
@@ -55,8 +55,8 @@ var requestAdvice = table{
 	cause.NotAppended:   "nothing was changed: try again",
 	cause.SOPINRejected: "run nodectl device enter so-pin on that node",
 	cause.SOPINLastTry:  "connect another device, then run nodectl device replace --node NODE --reason TEXT",
-	cause.PINRejected: "enter the correct PIN, or reset it with the SO-PIN: run nodectl device pin unblock on that " +
-		"node",
+	cause.PINRejected: "enter the correct PIN, or reset it with the SO-PIN: " +
+		"run nodectl device pin unblock on that node",
 	cause.PINDerived: "to reset the device to its derived PIN, run nodectl device pin unblock without a PIN source. " +
 		"To use your own PIN, save it in a file and add pin-source=file:PATH to the device's URI. " +
 		"Then restart the node and run nodectl device pin unblock",
@@ -92,8 +92,8 @@ var requestAdvice = table{
 	cause.Overtaken:        "see nodectl audit",
 	cause.SOPINDerived:     "run nodectl device pin unblock without a PIN source: the node derives the SO-PIN itself",
 	cause.DerivedPINsWrong: "the device's PINs do not match those derived from the seal secret: stop the node, " +
-		"delete the device's file, start the node, then run nodectl device replace --node NODE --reason TEXT to " +
-		"restore the keys from the cluster",
+		"delete the device's file, start the node, then run nodectl device replace --node NODE --reason TEXT " +
+		"to restore the keys from the cluster",
 	cause.OrderUnsigned:       "use nodectl device wipe or nodectl device quarantine, which sign the order for you",
 	cause.SpareFailed:         "plug in the spare at %s, and check it there with nodectl device doctor",
 	cause.DKEKWithheld:        "supply it from the escrow, with nodectl approve %s --dir DIR",

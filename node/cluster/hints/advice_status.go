@@ -37,14 +37,14 @@ var statusAdvice = table{
 	cause.DeviceNeededForKeys: "do not wipe it until every key has a working device" + retireIfLost,
 	cause.DeviceNeededForDKEK: "do not wipe it until the nodes have enough DKEK shares again" + retireIfLost,
 
-	cause.BackupMayNotExist: "If that was a program such as curl, check its file with nodectl cluster backup " +
-		"inspect. Otherwise run nodectl cluster backup",
+	cause.BackupMayNotExist: "If that was a program such as curl, " +
+		"check its file with nodectl cluster backup inspect. Otherwise run nodectl cluster backup",
 	cause.BackupOutdated:  "create a backup now (nodectl cluster backup)",
 	cause.DKEKOnDisk:      "To erase it, run nodectl cluster upgrade --escrow DIR --seal-copy DIR as root on that node",
 	cause.DevicesUnlisted: "see \"device unlisted\" in nodectl audit",
-	cause.OldKeysExposed: "together with an old backup, it exposes the keys in nodectl key list --older. Rotate " +
-		"those whose newest version predates the current DKEK, re-encrypt stored data, and only then delete the old " +
-		"versions (docs/repair/stolen.md). This warning clears when they are destroyed, " +
+	cause.OldKeysExposed: "together with an old backup, it exposes the keys in nodectl key list --older. " +
+		"Rotate those whose newest version predates the current DKEK, re-encrypt stored data, " +
+		"and only then delete the old versions (docs/repair/stolen.md). This warning clears when they are destroyed, " +
 		"after the deletion's waiting period",
 	cause.ServerLeftHost:    "To remove it now, run nodectl cluster remove %s",
 	cause.RecordsLost:       "to see which, run nodectl audit verify on the sink's files",
@@ -55,17 +55,17 @@ var statusAdvice = table{
 		"If that node is sealed, run nodectl seal enter there",
 	cause.MemberSealed:   "on that node, run nodectl seal enter (for a PIN, nodectl device enter pin)",
 	cause.MemberReplaced: "run nodectl cluster remove %s",
-	cause.ReplacedButRunning: "To keep it as a member instead, give it a new share with nodectl cluster change " +
-		"--add %s",
+	cause.ReplacedButRunning: "To keep it as a member instead, give it a new share with " +
+		"nodectl cluster change --add %s",
 	cause.MemberLocked:     "on that node, run nodectl device enter pin",
 	cause.MemberDeviceGone: "see nodectl device info --node %s",
 	cause.MemberLacksDKEK:  "run nodectl device replace --node %s --reason TEXT",
 	cause.NodeFileDamaged: "Do not restart it yet. If a file was moved or its permissions were changed, undo that, " +
 		"but never use an older copy. Otherwise run nodectl cluster backup, " +
 		"and replace the node while it still runs (docs/repair/repair-node.md)",
-	cause.DeviceFileDamaged: "Do not restart it yet. If the file was moved or its permissions were changed, undo " +
-		"that. Otherwise check the shares with nodectl dkek status, run nodectl cluster backup, and have the " +
-		"operators ready. Then stop only this node, move away what is left of the file, start the node, " +
+	cause.DeviceFileDamaged: "Do not restart it yet. If the file was moved or its permissions were changed, " +
+		"undo that. Otherwise check the shares with nodectl dkek status, run nodectl cluster backup, " +
+		"and have the operators ready. Then stop only this node, move away what is left of the file, start the node, " +
 		"and run nodectl device replace --node %s --reason TEXT",
 	cause.SettingsFatal:   "Do not restart it until nodectl run --check succeeds on its machine",
 	cause.SettingsIgnored: "For advice, run nodectl run --check on its machine",

@@ -7,6 +7,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 )
 
@@ -70,7 +71,7 @@ func (w *world) adopt() {
 				missing = fmt.Sprintf("%v: %v", m, err)
 				// An adoption needs its copies as a rotation does.
 				if w.unlessDevices(w.settings[v.name]) != nil && strings.Contains(err.Error(), lacksCopies) {
-					need(w.lowerCopies(v.name, &api.Error{Message: err.Error()}))
+					need(w.lowerCopies(v.name, &api.Error{Message: err.Error(), Hint: hints.ForError(err)}))
 					return missing
 				}
 			}
