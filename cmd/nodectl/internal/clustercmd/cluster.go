@@ -32,7 +32,7 @@ func Command(a *cli.App) *cobra.Command {
 		clusterAccept(a),
 		clusterToken(a),
 		clusterBackup(a),
-		clusterRestore(a, connectToNewCluster),
+		clusterRestore(a),
 		clusterUpgrade(a),
 		clusterResetTime(a),
 	)

@@ -30,7 +30,7 @@ import (
 // backupFetch returns the nodectl cluster backup fetch command.
 func backupFetch(a *cli.App) *cobra.Command {
 	var once bool
-	dir := &directory{retention: backuppolicy.Retention{Interval: 24 * time.Hour}}
+	dir := &backupDirectory{retention: backuppolicy.Retention{Interval: 24 * time.Hour}}
 	c := &cobra.Command{
 		Use: "fetch --dir DIR", Short: "fetch, verify and store each new backup, until stopped",
 		Long: `Keeps a directory supplied with the cluster's newest backup. Run it on a machine that is

@@ -23,25 +23,28 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/trust"
 )
 
-// nameLayout is the time layout of a backup's name after [namePrefix]. The time in the name determines when the backup
-// expires. It is from this machine's clock, so that a node cannot expire older backups by sending false times.
-const nameLayout = "20060102T150405.000Z.backup"
+// backupNameLayout is the time layout of a backup's name after [backupNamePrefix]. The time in the name determines when
+// the backup expires. It is from this machine's clock, so that a node cannot expire older backups by sending false
+// times.
+const backupNameLayout = "20060102T150405.000Z.backup"
 
 // maxUnconfirmedRestores limits how far a backup's incarnation, a number that grows with each recovery or restore, may
 // exceed that of the cluster file. For retention, all higher incarnations count as the one at this limit. The last
 // backup of each incarnation is retained, so the limit stops a member from filling the disk by inventing incarnations.
 const maxUnconfirmedRestores = 3
 
-func namePrefix(trusted client.ClusterFile) string { return fmt.Sprintf("%.8s-", trusted.Cluster.ID) }
+func backupNamePrefix(trusted client.ClusterFile) string {
+	return fmt.Sprintf("%.8s-", trusted.Cluster.ID)
+}
 
-// A directory holds fetched backups. It ignores files with other names, so renaming a backup preserves it.
+// A backupDirectory holds fetched backups. It ignores files with other names, so renaming a backup preserves it.
 //
 // A backup is signed by a single member, which may be malicious. The directory therefore tracks each signer's newest
 // backup separately. Backups are compared by log position, that is, by incarnation and then by Raft index.
 //
 // In all methods, trusted is the cluster file against which backups are verified: this machine's own record of the
 // cluster's ID, incarnation, members and, optionally, operators.
-type directory struct {
+type backupDirectory struct {
 	path      string
 	retention backuppolicy.Retention
 	log       *slog.Logger
@@ -83,7 +86,7 @@ func latestOperators(b *fsm.BackupSummary) fsm.OperatorSet { return b.Sets[len(b
 
 // scanAndPrune verifies the trusted cluster's new and modified files, and deletes unfinished ones. It also deletes
 // expired ones, except for those with key versions that are missing from the newest.
-func (d *directory) scanAndPrune(ctx context.Context, trusted client.ClusterFile) error {
+func (d *backupDirectory) scanAndPrune(ctx context.Context, trusted client.ClusterFile) error {
 	entries, err := os.ReadDir(d.path)
 	if err != nil {
 		return err
@@ -93,11 +96,11 @@ func (d *directory) scanAndPrune(ctx context.Context, trusted client.ClusterFile
 	checked := map[fileVersion]*storedBackup{}
 	for _, entry := range entries {
 		name := entry.Name()
-		if strings.HasPrefix(name, "."+namePrefix(trusted)) && strings.HasSuffix(name, ".new") {
+		if strings.HasPrefix(name, "."+backupNamePrefix(trusted)) && strings.HasSuffix(name, ".new") {
 			d.remove(name) // the temporary file of a process that was killed during a download
 		}
-		rest, hasPrefix := strings.CutPrefix(name, namePrefix(trusted))
-		fetched, err := time.Parse(nameLayout, rest)
+		rest, hasPrefix := strings.CutPrefix(name, backupNamePrefix(trusted))
+		fetched, err := time.Parse(backupNameLayout, rest)
 		if !hasPrefix || err != nil || !entry.Type().IsRegular() {
 			continue
 		}
@@ -128,7 +131,7 @@ func (d *directory) scanAndPrune(ctx context.Context, trusted client.ClusterFile
 }
 
 // rebuildHistory sets d.history, d.newest and d.newestBySigner. verified must be sorted by the time in the file names.
-func (d *directory) rebuildHistory(verified []*storedBackup, trusted client.ClusterFile) {
+func (d *backupDirectory) rebuildHistory(verified []*storedBackup, trusted client.ClusterFile) {
 	// Files with a future time were fetched before the clock was set back, so they move to the front.
 	if i := slices.IndexFunc(verified, func(b *storedBackup) bool { return b.file.Time.After(time.Now()) }); i >= 0 {
 		verified = slices.Concat(verified[i:], verified[:i])
@@ -169,15 +172,17 @@ func (b *storedBackup) retentionFile(trusted client.ClusterFile) backuppolicy.Fi
 }
 
 // remove deletes a file. It only logs a failure, because a file that cannot be deleted must not stop new backups.
-func (d *directory) remove(name string) {
+func (d *backupDirectory) remove(name string) {
 	if err := os.Remove(filepath.Join(d.path, name)); err != nil {
 		d.log.Warn("cannot delete an old file, will retry at the next poll", "error", err)
 	}
 }
 
 // load verifies a stored file, and returns nil if that fails. The member that signed it may since have left.
-func (d *directory) load(ctx context.Context, name string, at time.Time, trusted client.ClusterFile) *storedBackup {
-	b, _, err := verifyFile(ctx, filepath.Join(d.path, name), trusted)
+func (d *backupDirectory) load(
+	ctx context.Context, name string, at time.Time, trusted client.ClusterFile,
+) *storedBackup {
+	b, _, err := verifyBackupFile(ctx, filepath.Join(d.path, name), trusted)
 	if err != nil {
 		d.log.Warn("ignoring a file that failed verification: it stays on disk, but does not count as a backup",
 			"file", name, "error", err)
@@ -189,8 +194,8 @@ func (d *directory) load(ctx context.Context, name string, at time.Time, trusted
 	}
 }
 
-// verifyFile checks that a file is an intact backup which does not contradict the cluster file.
-func verifyFile(
+// verifyBackupFile checks that a file is an intact backup which does not contradict the cluster file.
+func verifyBackupFile(
 	ctx context.Context, path string, trusted client.ClusterFile,
 ) (*fsm.BackupSummary, backupfile.OriginChecks, error) {
 	noProgress := func(string) (done func()) { return func() {} }
@@ -223,14 +228,14 @@ const staleNodeAdvice = "; if this persists, ask an operator to check the nodes 
 // verifyAndStore stores a download durably, if a trusted member signed it and it does not precede that member's
 // newest backup. It also writes a cluster file to the directory, with which a restore can verify the backup. If the
 // disk fails, the error wraps an [fs.PathError].
-func (d *directory) verifyAndStore(
+func (d *backupDirectory) verifyAndStore(
 	ctx context.Context, body io.Reader, trusted client.ClusterFile,
 ) (*fsm.BackupSummary, error) {
 	if err := d.checkMarker(); err != nil {
 		return nil, err
 	}
-	prefix := filepath.Join(d.path, namePrefix(trusted))
-	path := prefix + time.Now().UTC().Format(nameLayout)
+	prefix := filepath.Join(d.path, backupNamePrefix(trusted))
+	path := prefix + time.Now().UTC().Format(backupNameLayout)
 	temp, err := atomicfile.Create(path, atomicfile.Options{Mode: 0o600})
 	if err != nil {
 		return nil, err
@@ -244,7 +249,7 @@ func (d *directory) verifyAndStore(
 	}
 
 	// Reject a download that has an unknown signer, or that would roll back the state or the operators.
-	b, checks, err := verifyFile(ctx, temp.Name(), trusted)
+	b, checks, err := verifyBackupFile(ctx, temp.Name(), trusted)
 	switch {
 	case err != nil:
 		return nil, err

@@ -14,14 +14,14 @@ import (
 // and the cluster would record them as stored. The fetcher therefore puts a marker into the directory when it first
 // uses it, records that beside its cluster file, and from then on requires the marker.
 
-// markerName is the name of the marker. It is hidden, so that it stays behind if the backups are moved elsewhere.
-const markerName = ".fetcher"
+// mountMarkerName is the name of the marker. It is hidden, so that it stays behind if the backups are moved elsewhere.
+const mountMarkerName = ".fetcher"
 
 var errNotMounted = errors.New("the backup directory may be on a file system that is not mounted")
 
 // checkMarker returns an error that wraps errNotMounted, unless the directory has its marker.
-func (d *directory) checkMarker() error {
-	marker := filepath.Join(d.path, markerName)
+func (d *backupDirectory) checkMarker() error {
+	marker := filepath.Join(d.path, mountMarkerName)
 	if _, err := os.Stat(marker); err != nil {
 		return hints.Wrap("mount it; to use the directory as it is, create the file "+marker,
 			fmt.Errorf("%w: %w", errNotMounted, err))
@@ -30,7 +30,7 @@ func (d *directory) checkMarker() error {
 }
 
 // prepare creates the directory and its marker, unless the fetcher with this cluster file has used it before.
-func (d *directory) prepare(clusterPath string) error {
+func (d *backupDirectory) prepare(clusterPath string) error {
 	path, err := filepath.Abs(d.path)
 	if err != nil {
 		return err
@@ -47,7 +47,7 @@ func (d *directory) prepare(clusterPath string) error {
 	if err := os.MkdirAll(path, 0o700); err != nil {
 		return err
 	}
-	if err := os.WriteFile(filepath.Join(path, markerName), nil, 0o600); err != nil {
+	if err := os.WriteFile(filepath.Join(path, mountMarkerName), nil, 0o600); err != nil {
 		return err
 	}
 	if err := os.WriteFile(record, []byte(path+"\n"), 0o600); err != nil {

@@ -35,7 +35,7 @@ func isForbidden(err error) bool { return errors.Is(err, &api.Error{Code: api.Co
 // A fetcher downloads backups into a directory, and confirms each one, so that the cluster records it as stored. It is
 // not safe for concurrent use.
 type fetcher struct {
-	dir         *directory
+	dir         *backupDirectory
 	clusterPath string
 	key         crypto.Signer
 	addresses   []string                                        // nil selects those in the cluster file

@@ -74,7 +74,7 @@ func (s *site) startCluster(nodes int) {
 func (s *site) newFetcher() *fetcher {
 	log := slog.New(slog.NewTextHandler(s.t.Output(), nil))
 	f := &fetcher{
-		dir:         &directory{path: s.dir, log: log, retention: backuppolicy.Retention{Interval: time.Hour, Keep: 1}},
+		dir:         &backupDirectory{path: s.dir, log: log, retention: backuppolicy.Retention{Interval: time.Hour, Keep: 1}},
 		clusterPath: s.clusterPath, key: s.key.Key, dial: s.Network.Host("127.0.3.1").Dial,
 	}
 	s.must(f.reloadClusterFile())
@@ -272,7 +272,7 @@ func TestFetchSettlesAfterTheClockIsSetBack(t *testing.T) {
 	inSite(t, 1, func(t *testing.T, s *site) {
 		f := s.newFetcher()
 		s.poll(f)
-		future := namePrefix(f.trustedClusterFile()) + time.Now().AddDate(1, 0, 0).Format(nameLayout)
+		future := backupNamePrefix(f.trustedClusterFile()) + time.Now().AddDate(1, 0, 0).Format(backupNameLayout)
 		s.must(os.Rename(s.files("*.backup")[0], filepath.Join(s.dir, future)))
 		s.poll(f)
 		if delay, err := f.poll(t.Context()); delay != 0 || err != nil {
@@ -302,7 +302,7 @@ func TestFetchKeepsTheFilesOfAFormerCluster(t *testing.T) {
 	inSite(t, 1, func(t *testing.T, s *site) {
 		f := s.newFetcher()
 		s.poll(f)
-		pattern, before := namePrefix(f.trustedClusterFile())+"*", s.files("[^.]*")
+		pattern, before := backupNamePrefix(f.trustedClusterFile())+"*", s.files("[^.]*")
 		s.CrashAll()
 		s.startCluster(1)
 		f.dial, f.dir.retention.Interval = s.Network.Host("127.0.3.1").Dial, time.Second
@@ -394,7 +394,7 @@ func TestAMissingMountIsNotWrittenTo(t *testing.T) {
 	} {
 		mount, away := filepath.Join(t.TempDir(), "mount"), filepath.Join(t.TempDir(), "away")
 		clusterPath := filepath.Join(t.TempDir(), "cluster.json")
-		d := &directory{path: filepath.Join(mount, row.subdirectory)}
+		d := &backupDirectory{path: filepath.Join(mount, row.subdirectory)}
 		must(os.MkdirAll(d.path, 0o700))
 		if row.isRecorded {
 			must(d.prepare(clusterPath))

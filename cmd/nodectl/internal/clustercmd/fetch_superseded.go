@@ -22,7 +22,7 @@ type keyCheck struct {
 
 // isKeyCheckDue reports whether the result of the last comparison may be outdated. A comparison reads several whole
 // backups. If it found nothing, it is therefore repeated only in a new incarnation, or after the retention's interval.
-func (d *directory) isKeyCheckDue() bool {
+func (d *backupDirectory) isKeyCheckDue() bool {
 	last := d.keyCheck.newest
 	switch {
 	case d.newest == nil || d.newest == last:
@@ -39,12 +39,12 @@ func (d *directory) isKeyCheckDue() bool {
 
 // logMissingKeys logs the live key versions that older files have and the newest backup does not, unless it has
 // already logged the same result.
-func (d *directory) logMissingKeys(ctx context.Context, trusted client.ClusterFile) {
+func (d *backupDirectory) logMissingKeys(ctx context.Context, trusted client.ClusterFile) {
 	if !d.isKeyCheckDue() {
 		return
 	}
 	path := filepath.Join(d.path, d.newest.file.Name)
-	b, _, err := verifyFile(ctx, path, trusted)
+	b, _, err := verifyBackupFile(ctx, path, trusted)
 	if err != nil {
 		return // the next scan reports a damaged file
 	}

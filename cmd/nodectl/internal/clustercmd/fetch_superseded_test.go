@@ -85,7 +85,7 @@ func TestInventedSignersDoNotFillTheDisk(t *testing.T) {
 	for i := range uint64(100) {
 		store("false", fmt.Sprint("invented", i), 2+i%10)
 	}
-	d := &directory{retention: backuppolicy.Retention{Interval: time.Second, Keep: 1}}
+	d := &backupDirectory{retention: backuppolicy.Retention{Interval: time.Second, Keep: 1}}
 	d.rebuildHistory(verified, trusted)
 	var retained []string
 	expired := d.retention.Expired(d.history)

@@ -56,14 +56,13 @@ type restoreOptions struct {
 	source    approvecmd.SourceFlags
 	sendShare bool // --send-share, which applies only if the plan turns out to need escrow files
 
-	newClusterFile      string   // --new-cluster
-	args                []string // the node codes and the person files of a new cluster
-	connectToNewCluster newClusterConnector
+	newClusterFile string   // --new-cluster
+	args           []string // the node codes and the person files of a new cluster
 }
 
 // clusterRestore returns the "nodectl cluster restore" command.
-func clusterRestore(a *cli.App, connectToNewCluster newClusterConnector) *cobra.Command {
-	o := restoreOptions{connectToNewCluster: connectToNewCluster}
+func clusterRestore(a *cli.App) *cobra.Command {
+	var o restoreOptions
 	o.plan.ApproverHint = "the other approvers must now run the same command, with their own keys"
 	c := &cobra.Command{
 		Use:   "restore [CODE...] [--from BACKUPS]",

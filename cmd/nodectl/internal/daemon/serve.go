@@ -27,8 +27,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
-// CloseTimeout limits the time that a stopping node has to transfer leadership and send its last responses.
-const CloseTimeout = 15 * time.Second
+// closeTimeout limits the time that a stopping node has to transfer leadership and send its last responses.
+const closeTimeout = 15 * time.Second
 
 // Daemon is the interface through which [Serve] controls a running node.
 type Daemon interface {
@@ -108,7 +108,7 @@ func startError(err error) error {
 // shutDown closes the node, even if ctx is cancelled. It returns an error if the node had stopped by itself or could
 // not be closed.
 func shutDown(ctx context.Context, n Daemon) error {
-	closeCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), CloseTimeout)
+	closeCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), closeTimeout)
 	defer cancel()
 	stopErr := n.Err() // read this first, because Close may replace the error with its own
 	if err := n.Close(closeCtx); err != nil {
