@@ -42,7 +42,6 @@ const (
 	NewKeyCopies       Kind = "new_key_copies"       // copies: a new key requires too many
 	ImportCopies       Kind = "import_copies"        // copies: an import requires too many
 	NewestExhausted    Kind = "newest_exhausted"     // key: its newest version can no longer encrypt
-	ImportWithSchedule Kind = "import_with_schedule" // an import specifies a rotation schedule
 	TypeUnverifiable   Kind = "type_unverifiable"    // nodes: only their devices can check the key's type
 	VersionDeleted     Kind = "version_deleted"      // key, version: it is pending deletion
 	DefaultDeleted     Kind = "default_deleted"      // key, version: the newest of several is deleted

@@ -43,15 +43,14 @@ var keyAdvice = table{
 	cause.AwaitsOperators:    "have the operators run nodectl approve %v; then send the same request again",
 	cause.AwaitsBoth: "have the operators and the key's approvers run nodectl approve %v; " +
 		"then send the same request again",
-	cause.NotUpgraded:        "run nodectl cluster upgrade",
-	cause.NewestDeleted:      "run nodectl cluster upgrade, or first cancel the deletion with nodectl key undelete %s@%d",
-	cause.WrongNodeForKey:    "create the key on %s with nodectl --addr",
-	cause.PolicyCopies:       "add a node, or require fewer copies: nodectl operator policy --copies %d",
-	cause.KeyCopies:          "add a node, or require fewer copies: nodectl key set %s --copies %d",
-	cause.NewKeyCopies:       "add a node, or require fewer copies: nodectl key create --copies %d",
-	cause.ImportCopies:       "add a node, or require fewer copies: nodectl key import --copies %d",
-	cause.NewestExhausted:    "run nodectl key rotate %s",
-	cause.ImportWithSchedule: "set it after the import, with nodectl key schedule",
+	cause.NotUpgraded:     "run nodectl cluster upgrade",
+	cause.NewestDeleted:   "run nodectl cluster upgrade, or first cancel the deletion with nodectl key undelete %s@%d",
+	cause.WrongNodeForKey: "create the key on %s with nodectl --addr",
+	cause.PolicyCopies:    "add a node, or require fewer copies: nodectl operator policy --copies %d",
+	cause.KeyCopies:       "add a node, or require fewer copies: nodectl key set %s --copies %d",
+	cause.NewKeyCopies:    "add a node, or require fewer copies: nodectl key create --copies %d",
+	cause.ImportCopies:    "add a node, or require fewer copies: nodectl key import --copies %d",
+	cause.NewestExhausted: "run nodectl key rotate %s",
 	cause.TypeUnverifiable: "import it on a node whose device can (%s). " +
 		"If none is available and you are certain of the type, use nodectl key import --trust-type",
 	cause.VersionDeleted: "if the key is still needed, an operator must run " +

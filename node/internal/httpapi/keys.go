@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/apiform"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -115,27 +116,29 @@ func parseKeyFilter(q api.KeyListQuery) (filter keys.Filter, err error) {
 // keyToWire converts a key to its API form. Old destroyed versions are omitted from a very long list,
 // except for includeVersion, which may be 0 for none.
 func (r *request) keyToWire(key *fsm.Key, includeVersion uint64) api.Key {
-	info := keys.Describe(r.node, r.view, key, includeVersion)
+	settings := apiform.KeySettings(key.Settings())
+	versions, omitted := keys.VersionsToDisplay(r.view, key, includeVersion)
 	wire := api.Key{
-		Name: info.Name, Type: string(info.Type), Usage: verbsToWire(info.Usage), Labels: info.Labels,
-		Copies: info.Copies, Legacy: info.Legacy, CreatedAt: local.FromLogTime(key.Created),
-		Newest: uint32(info.Newest), Versions: []api.KeyVersion{}, Omitted: info.OmittedVersions,
+		Name: key.Name, Type: string(key.Type), Usage: verbsToWire(key.Usage), Labels: settings.Labels,
+		KeyOptions: settings.KeyOptions, Clients: settings.Clients, Legacy: key.Legacy,
+		CreatedAt: local.FromLogTime(key.Created), Newest: uint32(key.Newest), Versions: []api.KeyVersion{},
+		Omitted: omitted,
 	}
+	wire.Copies = device.RequiredCopies(r.view, key)
 	wire.Rule = r.ruleToWire(r.view.Rule(key.Name))
 	if schedule, ok := r.view.Schedule(key.ID); ok {
 		wire.RotateEverySeconds, wire.RotateAt = schedule.Every/1000, new(local.FromLogTime(schedule.Due))
 	}
 
-	// info.Clients lists the fingerprints to which the key is restricted. The response repeats two subsets of them:
+	// Clients lists the fingerprints to which the key is restricted. The response repeats two subsets of them:
 	// TokenClients authenticate with a client token, and AbsentClients are entries that no caller can use, such as
 	// those of removed clients.
-	for _, client := range info.Clients {
-		wire.Clients = append(wire.Clients, client.String())
+	for _, client := range key.Policy.Clients {
 		if r.view.AuthOf(client) == fsm.AuthToken {
 			wire.TokenClients = append(wire.TokenClients, client.String())
 		}
 	}
-	for _, client := range r.view.AbsentClients(info.Clients) {
+	for _, client := range r.view.AbsentClients(key.Policy.Clients) {
 		wire.AbsentClients = append(wire.AbsentClients, client.String())
 	}
 
@@ -143,18 +146,18 @@ func (r *request) keyToWire(key *fsm.Key, includeVersion uint64) api.Key {
 	if dataKeys, wrappingKey, ok := r.node.HostDataKeys(r.view); ok && wrappingKey.ID == key.ID {
 		dataKeyCounts = dataKeys.CountByVersion()
 	}
-	for _, v := range info.Versions {
-		version := r.versionToWire(v)
-		version.DataKeys = dataKeyCounts[v.Number]
-		if row, ok := r.view.Version(key.ID, v.Number); ok {
-			version.Deleted = attributionToWire(r.view, row.Deleted)
-			version.HasAttestation = len(r.view.Attestations(row.Ref())) > 0
-			// A symmetric version has no public key. The hash of its wrapped key identifies it in a backup.
-			if key.Type.Symmetric() && row.State.Live() {
-				version.BlobHash = dkek.Hash(sha256.Sum256(row.Material.Blob)).String()
+	// Which devices are eligible depends on the blob kind, which is usually the same for all versions.
+	eligibleByKind := make(map[string][]dkek.NodeID)
+	for _, v := range versions {
+		var eligible []dkek.NodeID // none for a destroyed version
+		if kind := v.Material.BlobKind; v.State.Live() {
+			if _, cached := eligibleByKind[kind]; !cached {
+				eligibleByKind[kind] = device.EligibleMembers(r.view, key.Type, kind)
 			}
+			eligible = eligibleByKind[kind]
 		}
-		version.Certificate = certificateToWire(r.view, key, v.Number)
+		version := r.versionToWire(key, v, eligible)
+		version.DataKeys = dataKeyCounts[v.N]
 		wire.Versions = append(wire.Versions, version)
 	}
 	return wire
@@ -163,34 +166,59 @@ func (r *request) keyToWire(key *fsm.Key, includeVersion uint64) api.Key {
 // versionToWire converts a key version to its API form, with member names instead of node IDs in these lists:
 //
 //   - HeldBy: the nodes whose device holds the version.
-//   - Homes: the nodes whose device could hold it.
+//   - Homes: those of the eligible nodes whose device could hold it, and is not known to have refused it.
 //   - LaterHomes: the nodes whose device could hold it after a rekey.
 //   - Awaiting: the nodes that have yet to confirm its erasure, if it is being destroyed.
 //   - Except: the nodes that [destroyExcept] has exempted from that confirmation.
-func (r *request) versionToWire(v keys.VersionDetails) api.KeyVersion {
+func (r *request) versionToWire(key *fsm.Key, v *fsm.Version, eligible []dkek.NodeID) api.KeyVersion {
 	wire := api.KeyVersion{
-		Number: uint32(v.Number), State: versionStateToWire(v.State), Public: v.Public, CreatedAt: v.Created.UTC(),
-		KCV: v.KCV.String(), BlobKind: v.BlobKind, Weak: v.Weak, Mark: v.Mark, Older: v.Older,
-		Adopted: v.Adopted, Encryptions: v.Encryptions,
+		Number: uint32(v.N), State: versionStateToWire(v.State), Public: slices.Clone(v.Material.Public),
+		CreatedAt: time.UnixMilli(v.FirstCreated()).UTC(), Deleted: attributionToWire(r.view, v.Deleted),
+		HeldBy: device.MemberNames(r.view, r.view.Coverage(v.Key, v.N)), Homes: []string{},
+		KCV: v.Material.KCV.String(), BlobKind: v.Material.BlobKind, Weak: v.Weak, Mark: v.Mark,
+		Older: r.view.IsOlder(v), Adopted: v.Adopted, Encryptions: r.view.EncryptionCount(v.Ref()).Count,
+		Certificate: certificateToWire(r.view, key, v.N), HasAttestation: len(r.view.Attestations(v.Ref())) > 0,
 	}
-	if v.Imported != (dkek.Hash{}) {
-		wire.Imported = v.Imported.String()
+	// A symmetric version has no public key. The hash of its wrapped key identifies it in a backup.
+	if key.Type.Symmetric() && v.State.Live() {
+		wire.BlobHash = dkek.Hash(sha256.Sum256(v.Material.Blob)).String()
 	}
-	if !v.DeleteAfter.IsZero() {
-		due := v.DeleteAfter.UTC()
-		wire.DeleteAt, wire.DeleteInSeconds = &due, int64(v.DeleteIn.Round(time.Second).Seconds())
+	if v.Imported != nil && v.Imported.Source != (dkek.Hash{}) {
+		wire.Imported = v.Imported.Source.String()
 	}
-	wire.HeldBy, wire.Homes = device.MemberNames(r.view, v.HeldBy), device.MemberNames(r.view, v.Homes)
-	if v.LaterHomes != nil {
-		wire.LaterHomes = device.MemberNames(r.view, v.LaterHomes)
+	if v.State == fsm.Pending {
+		due, remaining := r.node.DeletionTime(v)
+		wire.DeleteAt, wire.DeleteInSeconds = new(due.UTC()), int64(remaining.Round(time.Second).Seconds())
 	}
-	for _, id := range v.Awaiting {
-		wire.Awaiting = append(wire.Awaiting, local.MemberName(r.view, id))
+	for _, id := range eligible {
+		if awaitsNewDKEK(r.view, id, v) {
+			wire.LaterHomes = append(wire.LaterHomes, local.MemberName(r.view, id))
+		} else if !r.node.DeviceRefusesVersion(id, v.Ref()) {
+			wire.Homes = append(wire.Homes, local.MemberName(r.view, id))
+		}
 	}
-	for _, id := range v.Except {
-		wire.Except = append(wire.Except, local.MemberName(r.view, id))
+	if tombstone, ok := r.view.Tombstone(v.Key, v.N); ok {
+		for _, id := range tombstone.Awaiting {
+			wire.Awaiting = append(wire.Awaiting, local.MemberName(r.view, id))
+		}
+		for _, id := range tombstone.Except {
+			wire.Except = append(wire.Except, local.MemberName(r.view, id))
+		}
 	}
 	return wire
+}
+
+// awaitsNewDKEK reports whether a member's device cannot load version until it has the new DKEK,
+// because it still has the former DKEK and version is not wrapped under that.
+func awaitsNewDKEK(view *fsm.View, id dkek.NodeID, version *fsm.Version) bool {
+	if _, rekeying := view.FormerSharing(); !rekeying {
+		return false
+	}
+	member, ok := view.Member(id)
+	if !ok || member.Device == nil {
+		return false
+	}
+	return view.IsFormer(member.Device.KCV) && version.BlobUnder(member.Device.KCV) == nil
 }
 
 // versionStateToWire returns the API's name for the state of a key version.
@@ -244,15 +272,15 @@ func publicKey(ctx context.Context, r *request, q *api.KeyQuery) (api.PublicKey,
 }
 
 func createKey(ctx context.Context, r *request, q *api.KeyCreateRequest) (api.Key, error) {
-	spec := keys.Spec{Name: q.Name, Type: hsm.KeyType(q.Type), Labels: q.Labels, Copies: q.Copies, Legacy: q.Legacy,
-		RequestID: r.id}
-	spec.RotateEvery = rotationPeriod(q.RotateEverySeconds)
-	if err := parseRestrictions(&spec, q.Usage, q.Clients); err != nil {
+	settings, err := parseKeySettings(q.KeySettings)
+	if err != nil {
 		return api.Key{}, err
 	}
-	ctx, cancel := limitGeneration(ctx, spec.Type)
+	body := fsm.NewKeyCreate(q.Name, hsm.KeyType(q.Type), settings)
+	body.RotateEvery = rotationPeriod(q.RotateEverySeconds).Milliseconds()
+	ctx, cancel := limitGeneration(ctx, body.Type)
 	defer cancel()
-	err := r.server.keys.Create(ctx, r.asCaller(), spec)
+	err = r.server.keys.Create(ctx, r.asCaller(), r.id, body)
 	return r.keyResponse(q.Name, err)
 }
 
@@ -265,30 +293,34 @@ func limitGeneration(ctx context.Context, keyType hsm.KeyType) (context.Context,
 	return context.WithTimeout(ctx, requestTimeout)
 }
 
-// parseRestrictions parses a new key's allowed operations and clients, and stores them in s.
-func parseRestrictions(s *keys.Spec, usage []api.Verb, clients []string) (err error) {
-	if s.Usage, err = verbsFromWire(usage); err != nil {
-		return err
+// parseKeySettings converts the settings of a new key to their stored form, in which labels and clients are sorted.
+func parseKeySettings(wire api.KeySettings) (s fsm.KeySettings, err error) {
+	s.Labels, s.Legacy = keys.SortedLabels(wire.Labels), wire.Legacy
+	s.Policy.KeyOptions = fsm.KeyOptions(wire.KeyOptions)
+	if s.Usage, err = verbsFromWire(wire.Usage); err != nil {
+		return s, err
 	}
-	s.Clients, err = parseFingerprints(clients)
-	return err
+	s.Policy.Clients, err = parseFingerprints(wire.Clients)
+	slices.SortFunc(s.Policy.Clients, func(a, b dkek.Fingerprint) int { return slices.Compare(a[:], b[:]) })
+	return s, err
 }
 
 // importKey imports a wrapped key as a key version. The request can carry over the attributes that the version had
 // at its origin, such as its number and creation time. [keys.ImportSpec] describes them.
 func importKey(ctx context.Context, r *request, q *api.KeyImportRequest) (api.Key, error) {
-	spec := keys.ImportSpec{File: q.File, Version: uint64(q.Version), Disabled: q.Disabled, KeepNumber: q.KeepNumber,
-		Reserved: uint64(q.Reserved)}
-	spec.Older, spec.Weak, spec.Mark, spec.WrappedHash = q.Older, q.Weak, q.Mark, q.WrappedHash
+	settings, err := parseKeySettings(q.KeySettings)
+	if err != nil {
+		return api.Key{}, err
+	}
+	spec := keys.ImportSpec{
+		Name: q.Name, Type: hsm.KeyType(q.Type), KeySettings: settings, Version: uint64(q.Version),
+		Disabled: q.Disabled, Older: q.Older, Weak: q.Weak, Mark: q.Mark, RequestID: r.id, File: q.File,
+		KeepNumber: q.KeepNumber, Reserved: uint64(q.Reserved), WrappedHash: q.WrappedHash,
+	}
 	if q.CreatedAt != nil {
 		spec.Created = q.CreatedAt.UnixMilli()
 	}
-	spec.Spec = keys.Spec{Name: q.Name, Type: hsm.KeyType(q.Type), Labels: q.Labels, Copies: q.Copies, Legacy: q.Legacy,
-		RequestID: r.id}
-	if err := parseRestrictions(&spec.Spec, q.Usage, q.Clients); err != nil {
-		return api.Key{}, err
-	}
-	_, err := r.server.keys.ImportKey(ctx, r.asCaller(), spec)
+	_, err = r.server.keys.ImportKey(ctx, r.asCaller(), spec)
 	return r.keyResponse(q.Name, err)
 }
 

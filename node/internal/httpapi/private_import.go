@@ -17,10 +17,8 @@ func openPrivateImport(ctx context.Context, r *request, q *api.PrivateImportRequ
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	req := keys.PrivateImportRequest{}
-	req.Spec = keys.Spec{Name: q.Name, Type: hsm.KeyType(q.Type), Labels: q.Labels, Copies: q.Copies, Legacy: q.Legacy,
-		RequestID: r.id}
-	if err := parseRestrictions(&req.Spec, q.Usage, q.Clients); err != nil {
+	req := keys.PrivateImportRequest{Name: q.Name, Type: hsm.KeyType(q.Type), RequestID: r.id}
+	if req.KeySettings, err = parseKeySettings(q.KeySettings); err != nil {
 		return api.Ceremony{}, err
 	}
 	for _, k := range q.Keys {

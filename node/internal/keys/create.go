@@ -1,9 +1,9 @@
 package keys
 
 import (
+	"cmp"
 	"context"
 	"fmt"
-	"maps"
 	"slices"
 	"time"
 
@@ -29,18 +29,23 @@ import (
 // A call that generates the key also waits until the device has stored it durably, but a retry that
 // finds the key committed does not.
 //
-// After an [OutcomeUnknownError], the caller should retry with the request ID from that error.
-func (k *Keys) Create(ctx context.Context, caller local.Caller, spec Spec) error {
+// body describes the key, and has no Material. If its Usage is zero, [fsm.DefaultUsage] applies. If requestID is zero,
+// a new ID is generated. After an [OutcomeUnknownError], the caller should retry with the request ID from that error.
+func (k *Keys) Create(ctx context.Context, caller local.Caller, requestID fsm.RequestID, body fsm.KeyCreate) error {
 	if err := k.CheckReady(); err != nil {
 		return err
 	}
-	if spec.RotateEvery != 0 {
-		if err := checkRotationInterval(spec.RotateEvery); err != nil {
+	interval := time.Duration(body.RotateEvery) * time.Millisecond
+	if interval != 0 {
+		if err := checkRotationInterval(interval); err != nil {
 			return operr.Wrap(err, "create key")
 		}
 	}
+	if err := k.requireOptionsSupported(ctx, body.Policy.KeyOptions); err != nil {
+		return operr.Wrap(err, "create key")
+	}
 
-	plan, err := k.planCreate(ctx, caller, spec)
+	plan, err := k.planCreate(ctx, caller, requestID, body)
 	if err != nil {
 		return operr.Wrap(err, "create key")
 	}
@@ -48,13 +53,13 @@ func (k *Keys) Create(ctx context.Context, caller local.Caller, spec Spec) error
 	if err := k.checkLostVersionConflict(ctx, k.node.View(), plan, noPublicKeyHash); err != nil {
 		return operr.Wrap(err, "create key")
 	}
-	if spec.RotateEvery != 0 {
-		if err := k.awaitRotationPermit(ctx, caller, plan.requestID, spec.Name, spec.RotateEvery); err != nil {
+	if interval != 0 {
+		if err := k.awaitRotationPermit(ctx, caller, plan.requestID, body.Name, interval); err != nil {
 			return operr.Wrap(err, "create key")
 		}
 	}
 	if _, err := k.createVersion(ctx, plan); err != nil {
-		return operr.Wrap(err, "create key %s", spec.Name)
+		return operr.Wrap(err, "create key %s", body.Name)
 	}
 	return nil
 }
@@ -176,15 +181,17 @@ func newestDeletedError(view *fsm.View, key *fsm.Key, newest *fsm.Version) error
 	return cause.NotUpgraded.Wrap(err)
 }
 
-// planCreate returns the plan for a new key. It checks the caller's permissions and the spec first, so
+// planCreate returns the plan for a new key. It checks the caller's permissions and body first, so
 // that the device does no work for a request that is bound to be refused.
-func (k *Keys) planCreate(ctx context.Context, caller local.Caller, spec Spec) (*versionPlan, error) {
-	mayBeRetry := spec.RequestID != fsm.RequestID{} // only a caller that supplies an ID can be retrying
+func (k *Keys) planCreate(
+	ctx context.Context, caller local.Caller, requestID fsm.RequestID, body fsm.KeyCreate,
+) (*versionPlan, error) {
+	mayBeRetry := requestID != fsm.RequestID{} // only a caller that supplies an ID can be retrying
 	if !mayBeRetry {
-		spec.RequestID = local.NewRequestID()
+		requestID = local.NewRequestID()
 	}
-	body := spec.createCommand()
-	plan := spec.firstVersionPlan(caller, &body)
+	body.Usage = cmp.Or(body.Usage, fsm.DefaultUsage(body.Type))
+	plan := &versionPlan{caller: caller, requestID: requestID, key: *body.NewKey(requestID), number: 1}
 	plan.buildCommand = func(material fsm.Material) fsm.Body {
 		create := body
 		create.Material = material
@@ -197,15 +204,15 @@ func (k *Keys) planCreate(ctx context.Context, caller local.Caller, spec Spec) (
 		if err != nil {
 			return err
 		}
-		if err := k.node.Authorise(view, caller, fsm.Create, spec.Name); err != nil {
+		if err := k.node.Authorise(view, caller, fsm.Create, body.Name); err != nil {
 			return err
 		}
-		if spec.RotateEvery != 0 {
-			if err := k.node.Authorise(view, caller, fsm.Rotate, spec.Name); err != nil {
+		if body.RotateEvery != 0 {
+			if err := k.node.Authorise(view, caller, fsm.Rotate, body.Name); err != nil {
 				return err
 			}
 		}
-		return k.checkCanCreate(view, plan, &body)
+		return k.checkCanCreate(view, &plan.key)
 	}
 
 	// Reading the latest state costs a round trip to other members. It is needed in these cases:
@@ -233,58 +240,27 @@ func (k *Keys) planCreate(ctx context.Context, caller local.Caller, spec Spec) (
 	return plan, err
 }
 
-// createCommand returns the command that creates the key, except for the key material. It sorts the
-// clients and labels, as the state machine requires.
-func (s *Spec) createCommand() fsm.KeyCreate {
-	usage := s.Usage
-	if usage == 0 {
-		usage = fsm.DefaultUsage(s.Type)
+// requireOptionsSupported returns an error if options need a higher command version than the cluster has. The state
+// machine would refuse them too, but only after a device has done its work, and without naming the remedy.
+func (k *Keys) requireOptionsSupported(ctx context.Context, options fsm.KeyOptions) error {
+	if options.MinVersion() <= fsm.MinLiveVersion {
+		return nil
 	}
-	body := fsm.KeyCreate{
-		Name:        s.Name,
-		Type:        s.Type,
-		Usage:       usage,
-		Legacy:      s.Legacy,
-		RotateEvery: s.RotateEvery.Milliseconds(),
-		Policy:      fsm.KeyPolicy{Copies: s.Copies, Clients: slices.Clone(s.Clients)},
-	}
-	slices.SortFunc(body.Policy.Clients, func(a, b dkek.Fingerprint) int { return slices.Compare(a[:], b[:]) })
-	for _, label := range slices.Sorted(maps.Keys(s.Labels)) {
-		body.Labels = append(body.Labels, fsm.Label{Key: label, Value: s.Labels[label]})
-	}
-	return body
-}
-
-// firstVersionPlan returns the plan for version 1 of the key that body creates. The caller must set
-// the plan's buildCommand.
-func (s *Spec) firstVersionPlan(caller local.Caller, body *fsm.KeyCreate) *versionPlan {
-	return &versionPlan{
-		caller:    caller,
-		requestID: s.RequestID,
-		number:    1,
-		key: fsm.Key{
-			ID:     fsm.KeyID(s.RequestID), // a key has the ID of the request that created it
-			Name:   body.Name,
-			Type:   body.Type,
-			Usage:  body.Usage,
-			Policy: body.Policy,
-			Newest: 1,
-		},
-	}
+	return k.node.RequireCommandVersion(ctx, options.MinVersion(), "an option of the key")
 }
 
 // checkCanCreate checks the name, type and usage of a new key against view. The state machine repeats
 // these checks when it applies the command.
-func (k *Keys) checkCanCreate(view *fsm.View, plan *versionPlan, body *fsm.KeyCreate) error {
-	if err := fsm.ValidateKeyName(body.Name); err != nil {
+func (k *Keys) checkCanCreate(view *fsm.View, key *fsm.Key) error {
+	if err := fsm.ValidateKeyName(key.Name); err != nil {
 		return err
 	}
-	if _, err := hsm.ParseKeyType(string(body.Type)); err != nil {
+	if _, err := hsm.ParseKeyType(string(key.Type)); err != nil {
 		return local.BadRequest("%v", err)
 	}
-	if body.Usage&^fsm.SupportedVerbs(body.Type) != 0 {
+	if key.Usage&^fsm.SupportedVerbs(key.Type) != 0 {
 		return local.BadRequest("the usage of a key of type %s must be one or more of %s",
-			body.Type, fsm.SupportedVerbs(body.Type))
+			key.Type, fsm.SupportedVerbs(key.Type))
 	}
 
 	cluster, ok := view.Cluster()
@@ -292,22 +268,22 @@ func (k *Keys) checkCanCreate(view *fsm.View, plan *versionPlan, body *fsm.KeyCr
 		return local.ErrStateNotLoaded
 	}
 	// A legacy key type is refused unless both the request and the cluster's policy allow it.
-	legacyAllowed := body.Legacy && slices.Contains(cluster.Policy.Legacy, body.Type)
-	if body.Type.Legacy() && !legacyAllowed {
+	legacyAllowed := key.Legacy && slices.Contains(cluster.Policy.Legacy, key.Type)
+	if key.Type.Legacy() && !legacyAllowed {
 		return &fsm.Error{
 			Code: fsm.NotAllowed,
 			Message: fmt.Sprintf(
-				"a key of type %s needs the legacy permission, both on the key and in the cluster's policy", body.Type),
+				"a key of type %s needs the legacy permission, both on the key and in the cluster's policy", key.Type),
 		}
 	}
 	// An existing key with the same ID was created by an earlier attempt at this request.
-	if existing, ok := view.Key(body.Name); ok && existing.ID != plan.key.ID {
+	if existing, ok := view.Key(key.Name); ok && existing.ID != key.ID {
 		return &fsm.Error{
 			Code:    fsm.Exists,
-			Message: fmt.Sprintf("key %s already exists: a name cannot be reused, even after deletion", body.Name),
+			Message: fmt.Sprintf("key %s already exists: a name cannot be reused, even after deletion", key.Name),
 		}
 	}
-	if err := view.CheckSpelling(body.Name); err != nil { // rejects a name that differs only in case
+	if err := view.CheckSpelling(key.Name); err != nil { // rejects a name that differs only in case
 		return err
 	}
 	return nil

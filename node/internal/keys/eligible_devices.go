@@ -133,16 +133,3 @@ func checkEnoughReprovisioned(view *fsm.View, plan *versionPlan, eligible []dkek
 	}
 	return nil
 }
-
-// awaitsNewDKEK reports whether a member's device cannot load version until it has the new DKEK,
-// because it still has the former DKEK and version is not wrapped under that.
-func awaitsNewDKEK(view *fsm.View, id dkek.NodeID, version *fsm.Version) bool {
-	if _, rekeying := view.FormerSharing(); !rekeying {
-		return false
-	}
-	member, ok := view.Member(id)
-	if !ok || member.Device == nil {
-		return false
-	}
-	return view.IsFormer(member.Device.KCV) && version.BlobUnder(member.Device.KCV) == nil
-}

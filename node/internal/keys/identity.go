@@ -2,7 +2,6 @@ package keys
 
 import (
 	"encoding/hex"
-	"maps"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm/keyfile"
@@ -23,11 +22,14 @@ import (
 // An attribute is not copied if it is invalid, or if another key has it, since that key's applications could
 // then get the wrong key. Its key label gets an empty value instead, which the agent ignores, and from which
 // callers can report the omission. The check for other keys is not atomic with the import.
-func labelsWithIdentity(view *fsm.View, spec ImportSpec, file *keyfile.Key) map[string]string {
+func labelsWithIdentity(view *fsm.View, spec ImportSpec, file *keyfile.Key) []fsm.Label {
 	if _, exists := view.Key(spec.Name); exists || spec.Version > 1 {
 		return spec.Labels
 	}
-	labels := maps.Collect(maps.All(spec.Labels))
+	labels := map[string]string{}
+	for _, label := range spec.Labels {
+		labels[label.Key] = label.Value
+	}
 	identity := keylabel.IdentityAttributes(spec.Name, file.ID, file.Label)
 
 	// The new key's name may already be another key's PKCS #11 label. Storing NAME@1 as the new key's
@@ -48,7 +50,7 @@ func labelsWithIdentity(view *fsm.View, spec ImportSpec, file *keyfile.Key) map[
 		}
 		labels[attribute.Key] = attribute.Value
 	}
-	return labels
+	return SortedLabels(labels)
 }
 
 // isAttributeInUse reports whether the attribute belongs to a key version that is not destroyed. A key's name counts

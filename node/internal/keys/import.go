@@ -1,6 +1,7 @@
 package keys
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"fmt"
@@ -36,20 +37,18 @@ import (
 
 // ImportSpec describes an import.
 type ImportSpec struct {
-	// Spec describes the key. Type may be empty if the file specifies it. If the import adds a version
-	// to an existing key, only Name, Type and RequestID may be set. RotateEvery must always be zero.
-	Spec
+	// KeyImport is the command to propose, without the fields that describe the key material: Material, Import and
+	// Former. Type may be empty if the file specifies it, and a zero Usage gives a new key [fsm.DefaultUsage].
+	//
+	// To create a new key, set Version to 0 or 1, both of which yield version 1. To add a version to an existing key,
+	// set it to that key's next version number. KeepNumber relaxes these rules.
+	fsm.KeyImport
+
+	// RequestID makes the import idempotent. If it is zero, a new ID is generated.
+	RequestID fsm.RequestID
 
 	// File is the output of "sc-hsm-tool --wrap-key", or a bare blob, without that format's metadata.
 	File []byte
-
-	// Version is the number that the imported version gets. To create a new key, pass 0 or 1, both of
-	// which yield version 1. To add a version to an existing key, pass that key's next version number.
-	// KeepNumber relaxes these rules.
-	Version uint64
-
-	// Disabled imports the version in the disabled state.
-	Disabled bool
 
 	// KeepNumber lets a version keep the number that it had at its origin, so Version need not be the
 	// key's next number. It must still be unused. If the key does not exist, the import creates it.
@@ -59,16 +58,8 @@ type ImportSpec struct {
 	// KeepNumber.
 	Reserved uint64
 
-	// Older records that an earlier DKEK once wrapped the key, so that whoever has that DKEK may be
-	// able to obtain the key.
-	Older bool
-
-	// Weak records why the key can be guessed. It is empty if no weakness is known.
-	Weak string
-
-	// The next three fields preserve a version's history when a rebuild imports it from a backup.
+	// The next two fields preserve a version's history when a rebuild imports it from a backup.
 	Created     int64  // the original creation time, in Unix milliseconds
-	Mark        string // the tag with which the version was disabled; see Keys.SetDisabledWithMark
 	WrappedHash []byte // the hash by which a second import of the key is detected; see fsm.Imported.Wrapped
 
 	// isLostVersion is set when an adoption returns a lost version to the key that it belonged to. It is
@@ -112,8 +103,8 @@ func (k *Keys) ImportKey(ctx context.Context, caller local.Caller, spec ImportSp
 func (k *Keys) planImport(
 	ctx context.Context, caller local.Caller, spec ImportSpec, source *importSource,
 ) (plan *versionPlan, err error) {
-	if spec.RotateEvery != 0 {
-		return nil, cause.ImportWithSchedule.Wrap(local.BadRequest("an import cannot set a rotation schedule"))
+	if err := k.requireOptionsSupported(ctx, spec.Policy.KeyOptions); err != nil {
+		return nil, err
 	}
 	file := source.file
 	if spec.Type, err = resolveImportType(file, spec.Type); err != nil {
@@ -272,70 +263,52 @@ func (k *Keys) planImportTarget(view *fsm.View, caller local.Caller, spec Import
 	}
 }
 
+// newKey returns the row of the key that the import creates. It sets the default usage in s, if s specifies none.
+func (s *ImportSpec) newKey() fsm.Key {
+	s.Usage = cmp.Or(s.Usage, fsm.DefaultUsage(s.Type))
+	create := fsm.NewKeyCreate(s.Name, s.Type, s.KeySettings)
+	return *create.NewKey(s.RequestID)
+}
+
+// command returns the complete command, for the material that the device has produced from source.
+func (s *ImportSpec) command(source *importSource, material fsm.Material) *fsm.KeyImport {
+	command := s.KeyImport
+	command.Material, command.Import, command.Former = material, source.importRecord(material), source.underFormerDKEK
+	return &command
+}
+
 // planImportAsFirst plans an import as version 1 of a new key.
 func (k *Keys) planImportAsFirst(view *fsm.View, caller local.Caller, spec ImportSpec) (*versionPlan, error) {
-	body := spec.createCommand()
-	plan := spec.firstVersionPlan(caller, &body)
-	plan.buildCommand = func(material fsm.Material) fsm.Body {
-		return &fsm.KeyImport{
-			Name:     body.Name,
-			Type:     body.Type,
-			Usage:    body.Usage,
-			Labels:   body.Labels,
-			Policy:   body.Policy,
-			Legacy:   body.Legacy,
-			Material: material,
-			Version:  1,
-			Import:   plan.source.importRecord(material),
-			Disabled: spec.Disabled,
-			Former:   plan.source.underFormerDKEK,
-			Older:    spec.Older,
-			Weak:     spec.Weak,
-			Mark:     spec.Mark,
-		}
-	}
-	return plan, k.checkCanCreate(view, plan, &body)
+	spec.Version = 1
+	plan := &versionPlan{caller: caller, requestID: spec.RequestID, number: spec.Version}
+	plan.key = spec.newKey()
+	plan.buildCommand = func(material fsm.Material) fsm.Body { return spec.command(plan.source, material) }
+	return plan, k.checkCanCreate(view, &plan.key)
 }
 
 // planImportAtNumber plans an import under the number spec.Version, which must be unused. The import
 // creates the key if it does not exist.
 func (k *Keys) planImportAtNumber(view *fsm.View, caller local.Caller, spec ImportSpec) (*versionPlan, error) {
-	body := spec.createCommand()
-	plan := spec.firstVersionPlan(caller, &body)
-	plan.number = spec.Version
-	key, exists := view.Key(spec.Name)
-	if exists {
+	plan := &versionPlan{caller: caller, requestID: spec.RequestID, number: spec.Version}
+	if key, exists := view.Key(spec.Name); exists {
 		plan.key = *key
-		// Undo the default usage that createCommand filled in: an existing key accepts no settings.
-		body.Usage = spec.Usage
-	} else if err := k.checkCanCreate(view, plan, &body); err != nil {
-		return nil, err
+	} else {
+		plan.key = spec.newKey()
+		if err := k.checkCanCreate(view, &plan.key); err != nil {
+			return nil, err
+		}
 	}
 
 	// A KeyImportAt command wraps an ordinary KeyImport in its field Import. The template has all that is
 	// known before the key is unwrapped, and buildCommand adds the rest.
 	template := fsm.KeyImportAt{
+		Import:   spec.KeyImport,
 		Reserved: spec.Reserved,
 		Adopted:  spec.isLostVersion, // the command uses this word only for the return of a lost version
-		Import: fsm.KeyImport{
-			Name:     body.Name,
-			Type:     body.Type,
-			Usage:    body.Usage,
-			Labels:   body.Labels,
-			Policy:   body.Policy,
-			Legacy:   body.Legacy,
-			Version:  spec.Version,
-			Disabled: spec.Disabled,
-			Older:    spec.Older,
-			Weak:     spec.Weak,
-			Mark:     spec.Mark,
-		},
 	}
 	plan.buildCommand = func(material fsm.Material) fsm.Body {
 		command := template
-		command.Import.Material = material
-		command.Import.Import = plan.source.importRecord(material) // the inner Import is the key's origin
-		command.Import.Former = plan.source.underFormerDKEK
+		command.Import = *spec.command(plan.source, material)
 		return &command
 	}
 	if _, isRetry := view.VersionByRequest(spec.RequestID); isRetry {
@@ -352,12 +325,10 @@ func (k *Keys) planImportAsNext(view *fsm.View, caller local.Caller, spec Import
 		return nil, err
 	}
 	_, isRetry := view.VersionByRequest(spec.RequestID)
-	hasPolicy := spec.Copies != 0 || len(spec.Clients) > 0
-	hasKeySettings := spec.Usage != 0 || len(spec.Labels) > 0 || hasPolicy || spec.Legacy
 	switch {
 	case spec.Name != key.Name:
 		return nil, local.BadRequest("specify the key's name without a version, and the version separately")
-	case hasKeySettings:
+	case spec.HasSettings():
 		return nil, local.BadRequest(
 			"cannot set usage, labels, copies, clients or legacy for a new version: it inherits them from key %s, "+
 				"so omit these settings",
@@ -384,20 +355,7 @@ func (k *Keys) planImportAsNext(view *fsm.View, caller local.Caller, spec Import
 	}
 
 	plan := &versionPlan{caller: caller, requestID: spec.RequestID, key: *key, number: spec.Version}
-	plan.buildCommand = func(material fsm.Material) fsm.Body {
-		return &fsm.KeyImport{
-			Name:     key.Name,
-			Type:     key.Type,
-			Material: material,
-			Version:  spec.Version,
-			Import:   plan.source.importRecord(material),
-			Disabled: spec.Disabled,
-			Former:   plan.source.underFormerDKEK,
-			Older:    spec.Older,
-			Weak:     spec.Weak,
-			Mark:     spec.Mark,
-		}
-	}
+	plan.buildCommand = func(material fsm.Material) fsm.Body { return spec.command(plan.source, material) }
 	return plan, nil
 }
 

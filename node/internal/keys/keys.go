@@ -7,11 +7,8 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"time"
 
-	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/balance"
@@ -117,78 +114,6 @@ func (k *Keys) Start(membership *local.Membership) {
 	k.node.Go(func(ctx context.Context) { k.OperationLog.flushLoop(ctx, k.device.SampleUtilisation) })
 }
 
-// Spec describes a new key.
-type Spec struct {
-	Name   string
-	Type   hsm.KeyType
-	Usage  fsm.Verbs // permitted operations; zero selects fsm.DefaultUsage
-	Labels map[string]string
-
-	// Copies is the number of devices that must hold a new version before it is acknowledged. Zero
-	// selects the number in the cluster's policy.
-	Copies int
-
-	// Clients, if not empty, restricts the use of the key to the callers with these fingerprints.
-	Clients []dkek.Fingerprint
-
-	// Legacy permits legacy hashes, such as SHA-1. A key of a legacy type requires it.
-	Legacy bool
-
-	// RequestID makes the creation idempotent. If it is zero, a new ID is generated.
-	RequestID fsm.RequestID
-
-	// RotateEvery is the interval of automatic rotation, or zero for none.
-	RotateEvery time.Duration
-}
-
-// Details describes a key and its versions for display. The settings are as in [Spec], with the
-// defaults filled in.
-type Details struct {
-	ID              fsm.KeyID
-	Name            string
-	Type            hsm.KeyType
-	Usage           fsm.Verbs
-	Labels          map[string]string
-	Copies          int
-	Clients         []dkek.Fingerprint
-	Legacy          bool
-	Created         time.Time        // log time of the creation
-	Newest          uint64           // number of the newest version
-	Versions        []VersionDetails // in ascending order of their numbers
-	OmittedVersions int              // how many old, destroyed versions are left out of Versions
-}
-
-// VersionDetails describes one version of a key for display.
-type VersionDetails struct {
-	Number      uint64 // 1 or higher
-	State       fsm.VersionState
-	Public      []byte        // DER SubjectPublicKeyInfo; nil for a symmetric key
-	Created     time.Time     // log time of the creation
-	DeleteAfter time.Time     // earliest time of destruction; zero unless a deletion is pending
-	DeleteIn    time.Duration // the running time that remains until then
-	HeldBy      []dkek.NodeID // nodes whose devices hold the version
-	BlobKind    string        // format of the wrapped key, which is fixed at creation
-
-	// Homes lists the eligible devices: the nodes whose devices could hold the version. It is empty
-	// for a destroyed version.
-	Homes []dkek.NodeID
-
-	// LaterHomes lists the nodes that will be eligible once their devices have the new DKEK after a
-	// rekey.
-	LaterHomes []dkek.NodeID
-
-	Awaiting []dkek.NodeID // nodes that have yet to confirm that they erased the destroyed version
-	Except   []dkek.NodeID // nodes whose confirmation an operator has waived
-	KCV      dkek.KCV      // check value of the DKEK that wraps the version
-	Imported dkek.Hash     // hash that identifies what was imported; zero for a generated version
-	Adopted  bool          // the version was lost in a restore or recovery, and adopted from a device again
-	Weak     string        // why the key can be guessed; empty if no weakness is known
-	Mark     string        // the tag with which it was disabled, if any; see Keys.SetDisabledWithMark
-	Older    bool          // whoever has an earlier DKEK may be able to obtain the key
-
-	Encryptions uint64 // see [fsm.EncryptionCount]
-}
-
 // RequestID identifies a change, so that a retry does not apply the change twice.
 type RequestID = fsm.RequestID
 
@@ -253,11 +178,11 @@ func findVersionByNumber(view *fsm.View, key *fsm.Key, number uint64) (*fsm.Vers
 	return nil, local.NotFound("key %s has no version %d: the newest is %d", key.Name, number, key.Newest)
 }
 
-// versionsToDisplay returns the versions of key in ascending order, and the number of versions that it
+// VersionsToDisplay returns the versions of key in ascending order, and the number of versions that it
 // omits. If the key has more than [fsm.MaxVersionsPerKey] versions, it omits destroyed ones, oldest
 // first, until it reaches that limit. It never omits the newest version or the one with the requested
 // number.
-func versionsToDisplay(view *fsm.View, key *fsm.Key, requested uint64) (shown []*fsm.Version, omitted int) {
+func VersionsToDisplay(view *fsm.View, key *fsm.Key, requested uint64) (shown []*fsm.Version, omitted int) {
 	all := slices.Collect(view.Versions(key.ID))
 	excess := len(all) - fsm.MaxVersionsPerKey
 	shown = all[:0]
@@ -270,82 +195,6 @@ func versionsToDisplay(view *fsm.View, key *fsm.Key, requested uint64) (shown []
 		}
 	}
 	return shown, omitted
-}
-
-// Describe returns the details of key as of view. If the key has very many versions, old destroyed
-// ones are omitted, except for the one with the requested number, which may be 0 for none.
-//
-// [VersionDetails.Homes] omits a node if n knows that its device has refused to load the version.
-func Describe(n *local.Node, view *fsm.View, key *fsm.Key, requested uint64) Details {
-	details := Details{
-		ID:      key.ID,
-		Name:    key.Name,
-		Type:    key.Type,
-		Usage:   key.Usage,
-		Labels:  make(map[string]string, len(key.Labels)),
-		Copies:  device.RequiredCopies(view, key),
-		Clients: slices.Clone(key.Policy.Clients),
-		Legacy:  key.Legacy,
-		Created: time.UnixMilli(key.Created),
-		Newest:  key.Newest,
-	}
-	for _, label := range key.Labels {
-		details.Labels[label.Key] = label.Value
-	}
-
-	versions, omitted := versionsToDisplay(view, key, requested)
-	details.OmittedVersions = omitted
-
-	// Which devices are eligible depends on the blob kind, which is usually the same for all versions.
-	eligibleByKind := make(map[string][]dkek.NodeID)
-	for _, v := range versions {
-		entry := describeVersion(view, v)
-		if v.State == fsm.Pending {
-			entry.DeleteAfter, entry.DeleteIn = n.DeletionTime(v)
-		}
-		if v.State.Live() { // not destroyed
-			kind := v.Material.BlobKind
-			if _, cached := eligibleByKind[kind]; !cached {
-				eligibleByKind[kind] = device.EligibleMembers(view, key.Type, kind)
-			}
-			for _, id := range eligibleByKind[kind] {
-				if awaitsNewDKEK(view, id, v) {
-					entry.LaterHomes = append(entry.LaterHomes, id)
-				} else if !n.DeviceRefusesVersion(id, v.Ref()) {
-					entry.Homes = append(entry.Homes, id)
-				}
-			}
-		}
-		details.Versions = append(details.Versions, entry)
-	}
-	return details
-}
-
-// describeVersion returns the details of v, except for Homes, LaterHomes and the time of its deletion.
-func describeVersion(view *fsm.View, v *fsm.Version) VersionDetails {
-	details := VersionDetails{
-		Number:   v.N,
-		State:    v.State,
-		Public:   slices.Clone(v.Material.Public),
-		Created:  time.UnixMilli(v.FirstCreated()),
-		HeldBy:   slices.Clone(view.Coverage(v.Key, v.N)),
-		KCV:      v.Material.KCV,
-		BlobKind: v.Material.BlobKind,
-		Weak:     v.Weak,
-		Mark:     v.Mark,
-		Older:    view.IsOlder(v),
-		Adopted:  v.Adopted,
-
-		Encryptions: view.EncryptionCount(v.Ref()).Count,
-	}
-	if v.Imported != nil {
-		details.Imported = v.Imported.Source
-	}
-	if tombstone, ok := view.Tombstone(v.Key, v.N); ok {
-		details.Awaiting = slices.Clone(tombstone.Awaiting)
-		details.Except = slices.Clone(tombstone.Except)
-	}
-	return details
 }
 
 // CheckReady returns an error if the node cannot work with keys at all, because it is sealed, is

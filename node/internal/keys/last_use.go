@@ -69,7 +69,7 @@ func (k *Keys) QueryLastUses(ctx context.Context, view *fsm.View, caller local.C
 		return api.LastUses{}, err
 	}
 	var numbers []uint64
-	versions, _ := versionsToDisplay(view, key, selected.N)
+	versions, _ := VersionsToDisplay(view, key, selected.N)
 	for _, version := range versions {
 		if !hasVersion || version.N == selected.N {
 			numbers = append(numbers, version.N)

@@ -13,7 +13,7 @@ import (
 //
 // If the selected version is enabled, it is the only element of versions. A version that is not enabled
 // causes no error. Instead, versions then lists the key's other versions as well (see
-// [versionsToDisplay]).
+// [VersionsToDisplay]).
 //
 // The lookup normally uses this node's own copy of the state, and needs no quorum. That copy may be
 // stale. So if the lookup is refused, or finds that the version is not enabled, the node catches up with
@@ -43,7 +43,7 @@ func (k *Keys) LookUpForOperation(ctx context.Context, caller local.Caller, ref 
 			versions = []*fsm.Version{version}
 			return nil
 		}
-		versions, _ = versionsToDisplay(view, key, version.N)
+		versions, _ = VersionsToDisplay(view, key, version.N)
 		notEnabledErr = &fsm.Error{Code: fsm.WrongState, Message: ref + " is " + version.State.String()}
 		return notEnabledErr
 	})

@@ -160,11 +160,16 @@ func parseVersionRanges(ref string) (string, fsm.VersionRanges, error) {
 func (k *Keys) SetLabels(
 	ctx context.Context, caller local.Caller, requestID fsm.RequestID, name string, labels map[string]string,
 ) error {
-	body := &fsm.KeyLabels{Name: name}
-	for _, label := range slices.Sorted(maps.Keys(labels)) {
-		body.Labels = append(body.Labels, fsm.Label{Key: label, Value: labels[label]})
-	}
+	body := &fsm.KeyLabels{Name: name, Labels: SortedLabels(labels)}
 	return k.proposeChange(ctx, caller, requestID, name, func(string, uint64) fsm.Body { return body })
+}
+
+// SortedLabels returns labels in the form that the state machine requires.
+func SortedLabels(labels map[string]string) (sorted []fsm.Label) {
+	for _, name := range slices.Sorted(maps.Keys(labels)) {
+		sorted = append(sorted, fsm.Label{Key: name, Value: labels[name]})
+	}
+	return sorted
 }
 
 // proposeChange proposes the command that buildBody returns for the name and version number in ref.

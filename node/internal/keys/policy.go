@@ -34,13 +34,16 @@ func (k *Keys) PolicyTerms(
 		return nil, err
 	}
 
-	return func(_ context.Context, view *fsm.View, request *fsm.CeremonyRequest) error {
+	return func(ctx context.Context, view *fsm.View, request *fsm.CeremonyRequest) error {
 		key, _, err := FindVersion(view, name)
 		if err != nil {
 			return err
 		}
 		newPolicy, err := edit.Apply(key.Policy)
 		if err != nil {
+			return err
+		}
+		if err := k.requireOptionsSupported(ctx, newPolicy.KeyOptions); err != nil {
 			return err
 		}
 		request.KeyPolicy = &fsm.KeyPolicyChange{Key: key.ID, Name: name, Before: key.Policy, After: newPolicy}

@@ -1,6 +1,7 @@
 package keys
 
 import (
+	"cmp"
 	"context"
 	"crypto"
 	"fmt"
@@ -27,12 +28,12 @@ import (
 // A PrivateImportRequest describes plaintext keys that are to become versions of one named key. It
 // contains no key material.
 type PrivateImportRequest struct {
-	// Spec describes the key. If the key already exists, its settings, such as Usage, must be zero.
-	// RequestID is also the ID of the ceremony.
-	Spec
+	// ImportTerms describes the key and its versions, without By and Alone. A zero Usage gives a new key
+	// [fsm.DefaultUsage].
+	fsm.ImportTerms
 
-	// Keys has the version number and a hash of each key to import.
-	Keys []fsm.ImportedKey
+	// RequestID is also the ID of the ceremony.
+	RequestID fsm.RequestID
 
 	// Recipient is the node that is to receive the keys. If it is zero, a node is chosen.
 	Recipient dkek.NodeID
@@ -72,19 +73,14 @@ func (k *Keys) PlanPrivateImport(
 		return nil, nil, local.NoDKEKError(view)
 	}
 
-	body := request.createCommand() // never proposed; it supplies the settings in their stored form
-	terms := &fsm.ImportTerms{
-		Name:   request.Name,
-		Type:   request.Type,
-		Usage:  request.Usage,
-		Labels: body.Labels,
-		Policy: body.Policy,
-		Legacy: request.Legacy,
-		Keys:   request.Keys,
-		By:     caller.Fingerprint,
+	if err := k.requireOptionsSupported(ctx, request.Policy.KeyOptions); err != nil {
+		return nil, nil, err
 	}
-	if _, exists := view.Key(request.Name); !exists {
-		terms.Usage = body.Usage // only a new key gets the default usage
+
+	terms := new(request.ImportTerms)
+	terms.By = caller.Fingerprint
+	if _, exists := view.Key(request.Name); !exists { // only a new key gets the default usage
+		terms.Usage = cmp.Or(terms.Usage, fsm.DefaultUsage(terms.Type))
 	}
 
 	// On a retry, the ceremony may already have imported keys, which would now look like duplicates.
@@ -148,19 +144,14 @@ func checkNoDuplicateInTerms(view *fsm.View, terms *fsm.ImportTerms) error {
 // which only the import that creates the key may carry.
 func importSpecFromTerms(terms *fsm.ImportTerms, key fsm.ImportedKey, withSettings bool) ImportSpec {
 	spec := ImportSpec{
-		Spec:       Spec{Name: terms.Name, Type: terms.Type, RequestID: local.NewRequestID()},
+		Name:       terms.Name,
+		Type:       terms.Type,
+		RequestID:  local.NewRequestID(),
 		Version:    key.Version,
 		KeepNumber: true,
 	}
 	if withSettings {
-		spec.Usage = terms.Usage
-		spec.Copies = terms.Policy.Copies
-		spec.Clients = terms.Policy.Clients
-		spec.Legacy = terms.Legacy
-		spec.Labels = map[string]string{}
-		for _, label := range terms.Labels {
-			spec.Labels[label.Key] = label.Value
-		}
+		spec.KeySettings = terms.KeySettings
 	}
 	return spec
 }

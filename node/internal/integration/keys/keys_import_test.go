@@ -536,6 +536,6 @@ func TestWhoImports(t *testing.T) {
 
 // importAs imports a key for a caller.
 func importAs(ctx context.Context, n *node.Node, caller local.Caller, spec api.KeyImportRequest) error {
-	_, err := clustertest.KeysOf(n).ImportKey(ctx, caller, keys.ImportSpec{Spec: keys.Spec{Name: spec.Name}, File: spec.File})
+	_, err := clustertest.KeysOf(n).ImportKey(ctx, caller, keys.ImportSpec{Name: spec.Name, File: spec.File})
 	return err
 }

@@ -29,14 +29,15 @@ func TestRights(t *testing.T) {
 			_, err := clustertest.UseAs(ctx, m.Node, caller, keys.Operation{Key: key, Verb: fsm.Sign, Input: clustertest.Digest[:], Hash: crypto.SHA256})
 			return err
 		}
-		if err := k.Create(ctx, alice, keys.Spec{Name: "other/k", Type: hsm.ECDSAP256}); !errors.Is(err, fsm.NotAllowed) {
+		if err := k.Create(ctx, alice, fsm.RequestID{}, fsm.KeyCreate{Name: "other/k", Type: hsm.ECDSAP256}); !errors.Is(err, fsm.NotAllowed) {
 			t.Fatalf("create outside the prefix: %v", err)
 		}
-		if err := k.Create(ctx, alice, keys.Spec{Name: "app/k", Type: hsm.ECDSAP256, Usage: fsm.Sign}); err != nil {
+		if err := k.Create(ctx, alice, fsm.RequestID{}, fsm.KeyCreate{Name: "app/k", Type: hsm.ECDSAP256, Usage: fsm.Sign}); err != nil {
 			t.Fatal(err)
 		}
 		only := []dkek.Fingerprint{alice.Fingerprint}
-		if err := k.Create(ctx, alice, keys.Spec{Name: "app/hers", Type: hsm.ECDSAP256, Clients: only}); err != nil {
+		hers := fsm.KeyCreate{Name: "app/hers", Type: hsm.ECDSAP256, Policy: fsm.KeyPolicy{Clients: only}}
+		if err := k.Create(ctx, alice, fsm.RequestID{}, hers); err != nil {
 			t.Fatal(err)
 		}
 		f.Create(m, "theirs", hsm.ECDSAP256)
