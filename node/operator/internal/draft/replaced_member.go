@@ -25,7 +25,8 @@ func (dr *Drafter) RemoveStolen(ctx context.Context, q Replacement) error {
 		return err
 	}
 	if err := session.CheckNotLostVersion(st, q.NotLost); err != nil {
-		return hints.Wrap("to remove the stolen member now, run the command without --not-lost", err)
+		hint := session.Hint(err) + "; to remove the stolen member now, run the command without --not-lost"
+		return hints.Wrap(hint, err)
 	}
 	// Prompt if the node is still a member, or if its device is still Open, which means that no operator has recorded
 	// what became of it.
