@@ -62,8 +62,9 @@ var requestAdvice = table{
 		"Then restart the node and run nodectl device pin unblock",
 	cause.NoSOPIN: "run nodectl device enter so-pin on that node, then try again",
 	cause.NoPIN:   "run nodectl device enter pin on that node, then try again",
-	cause.DefaultPIN: "choose another PIN. If the device still has the default, stop the node, run nodectl device " +
-		"pin change --device URI (add --so for the SO-PIN), update the node's PIN sources, and start the node",
+	cause.DefaultPIN: "choose another PIN. If the device still has the default, stop the node, " +
+		"run nodectl device pin change --device URI (add --so for the SO-PIN), " +
+		"update the node's PIN sources, and start the node",
 	cause.CiphertextRejected: "the ciphertext was changed, or belongs to another key or additional data, " +
 		"or to a version that is not enabled or must be specified (NAME@2)",
 	cause.DeviceUnsupported: "run nodectl device info --node NODE to see what a device supports",
