@@ -244,8 +244,11 @@ func explainSetupErr(m api.Endpoint, err error) error {
 		return fmt.Errorf("node %s already belongs to a cluster in which you are not an operator: "+
 			"check that you passed the right node code and operator key", m.Name)
 	}
-	return hints.Wrap("check that the node is running, and that this machine can reach "+m.Address,
-		fmt.Errorf("node %s: %w", m.Name, err))
+	hint := "check that the node is running, and that this machine can reach " + m.Address
+	if refusal, ok := errors.AsType[*api.Error](err); ok && refusal.Code == api.CodeNotAllowed {
+		hint = cmp.Or(refusal.Hint, hint)
+	}
+	return hints.Wrap(hint, fmt.Errorf("node %s: %w", m.Name, err))
 }
 
 // QuerySetupState returns the set-up state that node m reports. The node also tries to reach the addresses in peers.
