@@ -19,7 +19,7 @@ var (
 	// tree's directories, or a path below /usr/share.
 	namedFile = regexp.MustCompile(`(?:^|[\s("=])(` +
 		`[\w./-]+\.md\b|(?:\./)?(?:docs|examples|docker|packaging|cmd|internal|hsm|fsm|dkek|node)/[\w./-]+\.\w+|/usr/share/[\w./-]+\.\w+)`)
-	// resolvable matches the relative paths that cli.ResolveManualPaths in cmd/nodectl replaces with installed ones.
+	// resolvable matches the relative paths that usage.ResolveManualPaths in cmd/nodectl replaces with installed ones.
 	resolvable = regexp.MustCompile(`^docs/[a-z0-9/-]+\.(md|conf)$`)
 )
 

@@ -24,7 +24,7 @@ var (
 	readsFiles = []string{"cmd/nodectl", "cmd/age-plugin-keycustodian", "node/client", "node/agent", "node/custodian", "node/transit", "internal/pki/certfile"}
 	ownFiles   = map[string]string{
 		"cmd/nodectl/internal/cli/identities.go":             "textfile.Plain reads the text",
-		"cmd/nodectl/internal/cli/input_files.go":            "the reader for all commands",
+		"cmd/nodectl/internal/usage/file.go":                 "the reader for all commands",
 		"cmd/nodectl/internal/cli/output_files.go":           "an earlier output, for its format",
 		"cmd/nodectl/internal/agentcmd/sockets.go":           "its own token",
 		"cmd/nodectl/internal/agentcmd/serve.go":             "/proc",
