@@ -51,6 +51,21 @@ func TestOnlyAPersonInTheNewEscrowDraftsARekeyOfCards(t *testing.T) {
 	})
 }
 
+// A plan can record a theft only with the stolen member's key, which an operator who did not remove it may lack.
+func TestADraftThatCannotRecordTheTheftRequiresItsAuthorInTheEscrow(t *testing.T) {
+	withCardsWithoutSpare(t, 3, func(t *testing.T, r *cardsWithoutSpare) {
+		r.change, r.request.Node = nil, r.old.Name
+		r.steal()
+		r.escrowFor("carol", "dave")
+		_, err := r.plan()
+		must(t, err)
+
+		must(t, os.RemoveAll(r.configs[0].Path+".plans"))
+		_, err = r.plan()
+		r.wantStopped(err, operator.GuardEscrow)
+	})
+}
+
 func TestARekeyStopsIfALaterEscrowOmitsItsAuthor(t *testing.T) {
 	withCardsWithoutSpare(t, 3, func(t *testing.T, r *cardsWithoutSpare) {
 		clustertest.RekeyUpTo(r.Cluster, api.RekeyRefill)

@@ -10,6 +10,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
@@ -98,6 +99,11 @@ type Member struct {
 	// step may load the DKEK.
 	DeviceKind   string `json:"device_kind,omitempty"`
 	DeviceSerial string `json:"device_serial,omitempty"`
+}
+
+// RecordsTheft reports whether one of a plan's members is marked as stolen.
+func RecordsTheft(members []Member) bool {
+	return slices.ContainsFunc(members, func(m Member) bool { return m.Stolen })
 }
 
 // A Step is one action of a plan. Terms holds its parameters, whose structure depends on Kind.

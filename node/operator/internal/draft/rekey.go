@@ -100,7 +100,7 @@ func (r *changer) draftRekey(ctx context.Context, shares plan.ShareTerms) error 
 		}
 	}
 	// A theft exempts the rekey as long as another device remains. See requiresVerifiedEscrow in package engine.
-	if isExempt := r.stolen && !hasSoleMember; erasesDevice && !isExempt {
+	if isExempt := plandoc.RecordsTheft(r.Members) && !hasSoleMember; erasesDevice && !isExempt {
 		escrowErr := r.checkCallerInEscrow(ctx)
 		r.joinOnlyErr = cmp.Or(r.joinOnlyErr, escrowErr)
 	}

@@ -158,8 +158,7 @@ func (s *refillRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Cer
 // requiresVerifiedEscrow reports whether p erases a card or token, so that its author must first decrypt their new
 // escrow file. A missing escrow key does not delay the rekey after a theft, unless only one device is left.
 func requiresVerifiedEscrow(p *plan.Plan) bool {
-	followsTheft := slices.ContainsFunc(p.Doc.Members, func(m plandoc.Member) bool { return m.Stolen })
-	if followsTheft && !p.HasSoleMember() {
+	if plandoc.RecordsTheft(p.Doc.Members) && !p.HasSoleMember() {
 		return false
 	}
 	return slices.ContainsFunc(p.Steps, func(step *plan.Step) bool {

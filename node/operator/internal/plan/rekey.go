@@ -127,7 +127,7 @@ type Drop struct{ RekeyTerms }
 func (s *Drop) Describe(step *Step) (Facts, error) {
 	facts := Facts{Text: "wait until no key is wrapped under the former DKEK any more"}
 	// If a member was stolen, the warning is omitted: the thief has the keys even without escrow or share files.
-	if !slices.ContainsFunc(step.Plan.Doc.Members, func(m plandoc.Member) bool { return m.Stolen }) {
+	if !plandoc.RecordsTheft(step.Plan.Doc.Members) {
 		facts.Warnings = []string{"old escrow and share files can still decrypt all existing keys from old backups, " +
 			"so continue to protect those files"}
 	}
