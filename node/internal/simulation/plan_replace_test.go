@@ -198,7 +198,7 @@ func (r *replacement) refuses(w *world, err error) bool {
 		"is not replaced yet":                          r.Retire && (w.restored || laterRekey),
 		"a previous rekey is unfinished":               rekeying || awaitsProof(r.before),
 		"needs an escrow":                              r.Escrow == nil && len(w.dkekCopies) > 0,
-		"is not in the new escrow":                     r.Stolen && w.cards && len(remaining) < 2,
+		"is not in the new escrow":                     r.Stolen && w.cards && (len(remaining) < 2 || w.hasLostJournal()),
 		"two different remaining members":              len(remaining) < 2 || w.cards && len(those(w.memberNames(), isHost)) < 2,
 		"already holds a share":                        spareLooksLikeHolder,
 		"is recorded as lost":                          r.Stolen && len(w.withLostDevices()) > 0,
