@@ -125,10 +125,9 @@ func TestTheClientInProcessUsesTheLogKeyBeforeTheLogOpens(t *testing.T) {
 		opened := 0
 		g.opened = func(n *node.Node) {
 			opened++
-			began := time.Now()
 			plain, err := n.Client().Decrypt(t.Context(), "log", sealed.Ciphertext, nil)
-			if string(plain) != "entry" || time.Since(began) > 0 {
-				t.Errorf("decrypted %q after %v: %v", plain, time.Since(began), err)
+			if string(plain) != "entry" {
+				t.Errorf("decrypted %q: %v", plain, err)
 			}
 		}
 		for _, p := range g.members {

@@ -41,6 +41,11 @@ type hostError struct {
 func (e hostError) Error() string   { return e.cause.Error() }
 func (e hostError) Unwrap() []error { return []error{e.reported, e.cause} }
 
+// Is matches [fsm.NotFound] by the code, because some handlers report a missing object only in the API's form.
+func (e hostError) Is(target error) bool {
+	return target == fsm.NotFound && e.reported.Code == api.CodeNotFound
+}
+
 // CallAsHost is the [client.Handler] of the host program. It is like [Server.HandleRequest], but without HTTP and JSON.
 // Only ctx limits the duration of the call.
 func (s *Server) CallAsHost(ctx context.Context, route string, query, response any) (client.Answer, error) {

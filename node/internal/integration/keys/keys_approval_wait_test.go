@@ -26,9 +26,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
-// waiting returns a context under which clients and embedded nodes wait for approvals.
+// waiting returns a context under which clients and direct calls of package keys wait for approvals.
 func waiting(ctx context.Context) context.Context {
-	return client.WithApproval(ctx, client.Approval{Wait: true})
+	return keys.WithApproval(client.WithApproval(ctx, client.Approval{Wait: true}), keys.ApprovalOptions{Wait: time.Hour})
 }
 
 // after runs the calls, lets meanwhile happen after a time, and returns their errors.

@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -49,9 +50,13 @@ func TestMLDSAAgreesWithCircl(t *testing.T) {
 				}
 			}
 			for _, options := range []crypto.SignerOpts{crypto.SHA256, &mldsa.Options{Context: "x"}} {
-				if _, err := key.Sign(nil, make([]byte, 32), options); !errors.Is(err, fsm.BadRequest) {
-					t.Errorf("%s with %v: %v", keyType, options, err)
+				if _, err := key.Sign(nil, make([]byte, 32), options); err == nil {
+					t.Errorf("%s signs with %v", keyType, options)
 				}
+			}
+			hashed := api.SignRequest{Key: key.Name(), Hash: api.SHA256, Inputs: [][]byte{make([]byte, 32)}}
+			if _, err := c.Members[1].Client().KeySign(t.Context(), hashed); !errors.Is(err, fsm.BadRequest) {
+				t.Errorf("%s with a hash: %v", keyType, err)
 			}
 		}
 	})
