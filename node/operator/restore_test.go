@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/nodecode"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -309,19 +310,48 @@ func TestRestoreGoesBackToABaseWithoutAStolenMember(t *testing.T) {
 }
 
 // The backups predate a rekey, which only the operators' newer escrow files reveal.
-func TestARestoreOntoAReplacedDKEKCallsForARekey(t *testing.T) {
-	withRestore(t, func(t *testing.T, s *restoring) {
-		s.giveBackup("new.backup", 0, 1)
-		s.change(operator.ClusterChange{Rekey: true, Escrow: s.setup.Escrow})
-		for _, f := range s.people {
-			backups, err := filepath.Glob(filepath.Join(f.folder, "*.backup"))
-			must(t, err)
-			for _, path := range backups {
-				if filepath.Base(path) != "new.backup" {
-					must(t, os.Remove(path))
-				}
+// rekeyAfterLastBackup replaces the DKEK, and leaves people with one backup, which predates that.
+func (s *restoring) rekeyAfterLastBackup() {
+	s.giveBackup("new.backup", 0, 1)
+	s.change(operator.ClusterChange{Rekey: true, Escrow: s.setup.Escrow})
+	for _, f := range s.people {
+		backups, err := filepath.Glob(filepath.Join(f.folder, "*.backup"))
+		must(s.T, err)
+		for _, path := range backups {
+			if filepath.Base(path) != "new.backup" {
+				must(s.T, os.Remove(path))
 			}
 		}
+	}
+}
+
+// A survivor retains its share of the DKEK that only the lost history had. That share must not prevent it from
+// verifying later sharings, or it would never erase a share again.
+func TestASurvivorOfALostRekeyErasesRetiredShares(t *testing.T) {
+	testtier.Long(t)
+	withRestore(t, func(t *testing.T, s *restoring) {
+		s.rekeyAfterLastBackup()
+		s.replace(2)
+		survivor := s.nodes[0]
+		s.CrashAll(survivor)
+		clustertest.LoseLog(survivor.Config.Memory)
+		must(t, node.Hold(survivor.Config))
+		survivor.Start()
+		s.request.AcceptLoss = true
+		s.inTurn(s.restoreOnce)
+
+		s.change(operator.ClusterChange{Rekey: true, Escrow: s.setup.Escrow})
+		s.change(operator.ClusterChange{Retire: true})
+		virtualtime.Sleep(5 * time.Second)
+		if obstacles := survivor.View().RekeyObstacles(); obstacles != nil {
+			t.Errorf("after the retirement: %v", obstacles)
+		}
+	})
+}
+
+func TestARestoreOntoAReplacedDKEKCallsForARekey(t *testing.T) {
+	withRestore(t, func(t *testing.T, s *restoring) {
+		s.rekeyAfterLastBackup()
 		s.replace(3)
 		_, err := s.as(0).PlanRestore(t.Context(), s.requestOf(s.people[0]))
 		wantText(t, err, "is for a newer DKEK")

@@ -57,6 +57,9 @@ type acceptedRestore struct {
 	// DroppedRules names the keys whose pinned rules a held node gives up with its old log.
 	DroppedRules []string `cbor:"4,keyasint,omitempty"`
 
+	// Epoch is the highest share epoch in the restored state. Sharings that are dealt afterwards have higher ones.
+	Epoch uint64 `cbor:"5,keyasint,omitempty"`
+
 	statement *fsm.RestoreStatement // the decoded form of Signed.Statement
 }
 
@@ -77,6 +80,18 @@ func readAcceptedRestores(n *local.Node) (list acceptedRestores, err error) {
 		}
 	}
 	return list, nil
+}
+
+// RestoredEpoch returns the highest share epoch that precedes a restore to which this node has switched, or 0 if there
+// is no such restore. It reads the node's own record, because a leader could forge the replicated state.
+func RestoredEpoch(n *local.Node) (epoch uint64, _ error) {
+	accepted, err := readAcceptedRestores(n)
+	for _, restore := range accepted {
+		if restore.Phase == phaseSwitched {
+			epoch = max(epoch, restore.Epoch)
+		}
+	}
+	return epoch, err
 }
 
 // find returns the restore with the given encoded statement, or nil.
