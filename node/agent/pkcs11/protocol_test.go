@@ -602,3 +602,8 @@ func noError(t testing.TB, err error) {
 }
 
 func (*fake) SeenVersions() *custodian.NewestVersions { return new(custodian.NewestVersions) }
+
+// DeleteKey refuses as the cluster does for a client that may not manage keys.
+func (*fake) DeleteKey(context.Context, string) (api.Key, error) {
+	return api.Key{}, &api.Error{Code: api.CodeNotAllowed}
+}
