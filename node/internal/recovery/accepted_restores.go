@@ -84,14 +84,14 @@ func readAcceptedRestores(n *local.Node) (list acceptedRestores, err error) {
 
 // RestoredEpoch returns the highest share epoch that precedes a restore to which this node has switched, or 0 if there
 // is no such restore. It reads the node's own record, because a leader could forge the replicated state.
-func RestoredEpoch(n *local.Node) (epoch uint64, _ error) {
-	accepted, err := readAcceptedRestores(n)
+func RestoredEpoch(n *local.Node) (epoch uint64) {
+	accepted, _ := readAcceptedRestores(n) // with a damaged file the result is 0, which exempts no share from a check
 	for _, restore := range accepted {
 		if restore.Phase == phaseSwitched {
 			epoch = max(epoch, restore.Epoch)
 		}
 	}
-	return epoch, err
+	return epoch
 }
 
 // find returns the restore with the given encoded statement, or nil.
