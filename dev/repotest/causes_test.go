@@ -16,16 +16,29 @@ func causeName(e ast.Expr) string {
 	return ""
 }
 
-// countOperands returns the number of arguments that the format in a constant expression consumes.
-func countOperands(format ast.Expr) (count int) {
-	var text string
-	for n := range ast.Preorder(format) {
-		if literal, ok := n.(*ast.BasicLit); ok {
-			text += literal.Value
+// literalsOf returns the literals in an expression, and in the constants of its file to which it refers.
+func literalsOf(file *ast.File, e ast.Expr) (text string) {
+	for n := range ast.Preorder(e) {
+		switch n := n.(type) {
+		case *ast.BasicLit:
+			text += n.Value
+		case *ast.Ident:
+			for other := range ast.Preorder(file) {
+				if constant, ok := other.(*ast.ValueSpec); ok && constant.Names[0].Name == n.Name {
+					text += literalsOf(file, constant.Values[0])
+				}
+			}
 		}
 	}
+	return text
+}
+
+var formatVerb = regexp.MustCompile(`%[.\d]*(?:\[(\d)\])?[a-z]`)
+
+// countOperands returns the number of arguments that a format consumes.
+func countOperands(format string) (count int) {
 	position := 0
-	for _, verb := range regexp.MustCompile(`%(?:\[(\d)\])?[a-z]`).FindAllStringSubmatch(strings.ReplaceAll(text, "%%", ""), -1) {
+	for _, verb := range formatVerb.FindAllStringSubmatch(strings.ReplaceAll(format, "%%", ""), -1) {
 		position++
 		if verb[1] != "" {
 			position, _ = strconv.Atoi(verb[1])
@@ -56,7 +69,7 @@ func TestCausesMatchTheirAdvice(t *testing.T) {
 	files := productSource(t)
 	declared, required, used := map[string]string{}, map[string]int{}, map[string]bool{}
 	for path, file := range files {
-		isTable := strings.HasPrefix(path, "node/cluster/hints/advice_")
+		isTable := strings.HasPrefix(path, "node/cluster/hints/advice")
 		for n := range ast.Preorder(file) {
 			switch n := n.(type) {
 			case *ast.ValueSpec:
@@ -72,7 +85,7 @@ func TestCausesMatchTheirAdvice(t *testing.T) {
 					if _, ok := required[name]; ok {
 						t.Errorf("the table has two entries for cause.%s", name)
 					}
-					required[name] = countOperands(n.Value)
+					required[name] = countOperands(literalsOf(file, n.Value))
 				}
 			case *ast.SelectorExpr:
 				used[causeName(n)] = used[causeName(n)] || !isTable

@@ -46,7 +46,7 @@ var readsMessages = map[string]string{
 	"node/cluster/safety/warnings.go WarningCauses":          ownConstant,
 	"node/internal/device/erase_check.go":                    ownConstant,
 	"node/internal/device/report.go summariseUnusableDevice": ownConstant,
-	"node/internal/httpapi/error.go applyErrorMapping":       ownConstant,
+	"cmd/nodectl/internal/agentcmd/log.go describeFailure":   ownConstant,
 	"node/internal/httpapi/metrics.go Collect":               ownConstant,
 
 	"cmd/nodectl/internal/console/review.go markLines":      noWords,

@@ -1,5 +1,6 @@
 // Package custodian gives the handlers of other programs' protocols access to a cluster's keys. Package transit serves
 // Vault's Transit API, and the packages below node/agent serve PKCS #11, ssh-agent, Kubernetes KMS and age.
+// Its API may change in any release.
 //
 // Start with [Custodian], the interface through which those handlers use keys. [FromClient] creates one from a client
 // of the cluster.

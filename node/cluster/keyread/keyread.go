@@ -1,5 +1,5 @@
 // Package keyread parses the private key files that other programs write: PEM, DER, PKCS #12, OpenSSH, exports from
-// Vault, and raw symmetric keys. Errors never quote key material.
+// Vault, and raw symmetric keys. Errors never quote key material. Its API may change in any release.
 //
 // Start with [Read], which tries the formats in turn. A parser returns [ErrUnknownFormat] to pass the input on to
 // the next parser. Any other error means that it recognised the format but could not read the key.

@@ -1,4 +1,4 @@
-// Package keybackuptest imports the keys of a backup in tests. See [Import].
+// Package keybackuptest imports the keys of a backup in tests. See [Import]. Its API may change in any release.
 package keybackuptest
 
 import (
