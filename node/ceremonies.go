@@ -18,14 +18,33 @@ import (
 //	Expires   time.Duration  // how long the ceremony may take: one hour by default, and at most 24 hours
 //	Holders   []dkek.NodeID  // the nodes that will hold shares; all members by default
 //	Threshold int            // how many holders can reconstruct the DKEK; a majority by default
+//
+// The other fields are for other kinds of ceremony, and must be zero: Node dkek.NodeID, Successor bool,
+// Replaces dkek.NodeID, Sharing fsm.SharingRef, Sample int, NewDKEK bool, IfChanged bool, Stolen bool,
+// AcceptOutage bool, AllowCollection bool, NotLost []string and Step fsm.StepRef.
 type CeremonyOptions = ceremony.Options
 
 // CeremonyInfo describes a ceremony as this node sees it. A ceremony is a sensitive operation, such as moving shares of
 // the DKEK, that the nodes perform once it has enough signed approvals. [Node.Client] opens every kind.
 //
-// CeremonyInfo embeds [fsm.Ceremony], whose field Open is the ceremony request: the exact bytes that operators sign.
-// Its field Needed is the number of approvals required, and Warnings describes the risks to show to each approver.
+//	Ceremony  fsm.Ceremony         // embedded; its field Open has the exact bytes that operators sign
+//	Terms     *fsm.CeremonyRequest // the parsed form of Open
+//	Needed    int                  // approvals required; 0 if another ceremony's approvals cover this one
+//	Warnings  []string             // the risks to show to each approver
+//	Steps     []Step               // see [CeremonyStep]
+//	Doing     string               // this node's current step
+//	Trouble   string               // why its last attempt failed
+//	Successor fsm.CeremonyID       // the reshare that followed a provision; zero if there is none yet
+//	Index     uint64               // the applied index at which this was read
 type CeremonyInfo = ceremony.Info
+
+// CeremonyStep is one task of one node in a ceremony.
+//
+//	Node dkek.NodeID
+//	Name string // the node's name
+//	What string // "deal", "hold", "prove", "import", "rewrap", "check", "write", or for a person "write NAME"
+//	Done bool
+type CeremonyStep = ceremony.Step
 
 // Ceremony returns a ceremony by its ID, from this node's state.
 func (n *Node) Ceremony(ctx context.Context, id fsm.CeremonyID) (*CeremonyInfo, error) {

@@ -46,7 +46,10 @@ func TestAPIIsAsNoted(t *testing.T) {
 		t.Errorf("this is new for programs that use the packages:\n%s", strings.Join(added, "\n"))
 	}
 	for name := range typesNamed(now) {
-		if !slices.ContainsFunc(now, func(line string) bool { return strings.HasPrefix(line, "type "+name+" ") }) {
+		declares := func(line string) bool {
+			return strings.HasPrefix(line, "type "+name+" ") || strings.Contains(line, " = "+name+" ")
+		}
+		if !slices.ContainsFunc(now, declares) {
 			t.Errorf("%s is in a signature, but programs cannot use this type: publish an alias of it", name)
 		}
 	}

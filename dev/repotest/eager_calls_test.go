@@ -37,7 +37,7 @@ func eagerEffects(file *ast.File) (found []string) {
 }
 
 // onlyRead lists functions that may get a context or a writer, and do nothing with it.
-var onlyRead = []string{"cmp.Or", "context.Cause", "contextApproval"}
+var onlyRead = []string{"cmp.Or", "context.Cause", "ApprovalOf", "client.RequestIDOf"}
 
 // cmp.Or looks like an early return, but Go evaluates all of its arguments.
 func TestCmpOrTakesNoCallWithAnEffect(t *testing.T) {
