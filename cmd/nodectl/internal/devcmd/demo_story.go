@@ -72,6 +72,11 @@ func (d *demo) setUpCluster(ctx context.Context) (err error) {
 	if d.firstSharing.Plan.Origin != dkek.Dealt {
 		return errors.New("the DKEK was not generated jointly by the nodes")
 	}
+	for _, n := range d.nodes {
+		if _, err := d.awaitDKEK(ctx, n); err != nil {
+			return err
+		}
+	}
 	d.printOK("%d nodes hold shares, and any %d can restore the DKEK; its check value is %s in every device",
 		len(d.firstSharing.Plan.Holders), d.firstSharing.Plan.Threshold, d.firstSharing.KCV)
 	return nil
@@ -234,7 +239,7 @@ func (d *demo) replaceNode(ctx context.Context) error {
 		return cmp.Or(err, errors.New("no node recorded the release of its share"))
 	}
 	d.printOK("Alice approves; nodes a and b each verify her signature, record the release, and send their share")
-	device, err := d.queryDevice(ctx, d.newestNode())
+	device, err := d.awaitDKEK(ctx, d.newestNode())
 	if err != nil {
 		return err
 	}
@@ -251,6 +256,15 @@ func (d *demo) queryDevice(ctx context.Context, n *devNode) (device api.DeviceDe
 	err = d.callNode(ctx, n, func(c *client.Client) (err error) {
 		device, err = c.DeviceInfo(ctx, api.DeviceQuery{})
 		return err
+	})
+	return device, err
+}
+
+// awaitDKEK waits until n's device reports the check value of the cluster's DKEK, and returns the device's state.
+func (d *demo) awaitDKEK(ctx context.Context, n *devNode) (device api.DeviceDetails, err error) {
+	err = n.waitUntil(ctx, "report the DKEK's check value", func() (_ bool, err error) {
+		device, err = d.queryDevice(ctx, n)
+		return device.KCV == d.firstSharing.KCV.String(), err
 	})
 	return device, err
 }
