@@ -2,7 +2,8 @@
 // which callers authenticate and for keys that are imported. It limits the memory and time that a file can consume,
 // and distinguishes a wrong passphrase from an unsupported key.
 //
-// Start with [DecryptPKCS8], [DecryptPEM] or [ParseOpenSSH], depending on the file's format.
+// Start with [DecryptPKCS8], [DecryptPEM] or [ParseOpenSSH], depending on the file's format. Package
+// node/cluster/keyread recognises and parses the formats that can be imported.
 package privatekey
 
 import (

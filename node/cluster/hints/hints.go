@@ -1,6 +1,8 @@
 // Package hints words the advice that nodes and nodectl show with an error or a warning. Its table has the advice for
 // each [cause.Kind], and is the only place outside cmd that names commands. [ForError] returns the advice for an
 // error, and [Default] the fallback for an error code. Its API may change in any release.
+//
+// The advice for a device that nodectl opens itself, without a node, is in cmd/nodectl/internal/localdevice.
 package hints
 
 import (
