@@ -309,7 +309,6 @@ func TestRestoreGoesBackToABaseWithoutAStolenMember(t *testing.T) {
 	})
 }
 
-// The backups predate a rekey, which only the operators' newer escrow files reveal.
 // rekeyAfterLastBackup replaces the DKEK, and leaves people with one backup, which predates that.
 func (s *restoring) rekeyAfterLastBackup() {
 	s.giveBackup("new.backup", 0, 1)
@@ -349,6 +348,7 @@ func TestASurvivorOfALostRekeyErasesRetiredShares(t *testing.T) {
 	})
 }
 
+// The backups predate a rekey, which only the operators' newer escrow files reveal.
 func TestARestoreOntoAReplacedDKEKCallsForARekey(t *testing.T) {
 	withRestore(t, func(t *testing.T, s *restoring) {
 		s.rekeyAfterLastBackup()

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"slices"
 
+	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
@@ -57,8 +58,9 @@ type acceptedRestore struct {
 	// DroppedRules names the keys whose pinned rules a held node gives up with its old log.
 	DroppedRules []string `cbor:"4,keyasint,omitempty"`
 
-	// Epoch is the highest share epoch in the restored state. Sharings that are dealt afterwards have higher ones.
-	Epoch uint64 `cbor:"5,keyasint,omitempty"`
+	// NextEpoch is the lowest share epoch that can follow the restore, and KCV identifies the restored state's DKEK.
+	NextEpoch uint64   `cbor:"5,keyasint,omitempty"`
+	KCV       dkek.KCV `cbor:"6,keyasint"`
 
 	statement *fsm.RestoreStatement // the decoded form of Signed.Statement
 }
@@ -82,16 +84,16 @@ func readAcceptedRestores(n *local.Node) (list acceptedRestores, err error) {
 	return list, nil
 }
 
-// RestoredEpoch returns the highest share epoch that precedes a restore to which this node has switched, or 0 if there
-// is no such restore. It reads the node's own record, because a leader could forge the replicated state.
-func RestoredEpoch(n *local.Node) (epoch uint64) {
-	accepted, _ := readAcceptedRestores(n) // with a damaged file the result is 0, which exempts no share from a check
-	for _, restore := range accepted {
+// LatestRestore returns the lowest share epoch that can follow this node's latest restore, and the DKEK with which that
+// restore continued. Both are zero if there is none. It reads the node's own record, which a leader cannot forge.
+func LatestRestore(n *local.Node) (nextEpoch uint64, kcv dkek.KCV) {
+	accepted, _ := readAcceptedRestores(n) // a damaged file counts as empty, which exempts no share from a check
+	for _, restore := range slices.Backward(accepted) {
 		if restore.Phase == phaseSwitched {
-			epoch = max(epoch, restore.Epoch)
+			return restore.NextEpoch, restore.KCV
 		}
 	}
-	return epoch
+	return 0, dkek.KCV{}
 }
 
 // find returns the restore with the given encoded statement, or nil.

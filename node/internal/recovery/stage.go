@@ -266,7 +266,7 @@ func (in *Installer) checkStateAgainstPins(
 	}
 	return &acceptedRestore{
 		Signed: signed, Phase: phaseStaged, FirstStart: in.firstStartRecord(statement, view),
-		DroppedRules: missingRules, Epoch: cluster.Epoch, statement: statement,
+		DroppedRules: missingRules, NextEpoch: cluster.Epoch, KCV: cluster.Proven.KCV, statement: statement,
 	}, nil
 }
 
