@@ -7,7 +7,9 @@ import "github.com/keycustodian/keycustodian/node/client"
 //
 // It has a member's permissions, and audit records attribute its requests to this member. It can create and manage
 // every key, and use any key that is not restricted to other clients. It can read what an auditor can, and open the
-// ceremonies that operators then approve. It cannot change clients or members, create join tokens or post plans.
+// ceremonies that operators then approve. Like a caller on the node's socket, it can also administer this node, for
+// example to join a cluster or to fetch the file of an approved escrow. It cannot change clients, remove members,
+// create join tokens or post plans.
 //
 // It differs from a remote client in these ways:
 //

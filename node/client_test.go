@@ -1,6 +1,7 @@
 package node_test
 
 import (
+	"context"
 	"errors"
 	"slices"
 	"testing"
@@ -148,6 +149,49 @@ func TestTheClientInProcessAppliesARetryOnce(t *testing.T) {
 		for range 2 {
 			if key, err := m.Client().KeyRotate(ctx, api.KeyRequest{Key: "k"}); err != nil || key.Newest != 2 {
 				t.Errorf("the newest version is %d: %v", key.Newest, err)
+			}
+		}
+	})
+}
+
+func TestOnlyItsContextEndsAWaitOfTheClientInProcess(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := clustertest.Start(t, 1, nodetest.Options{})
+		m := f.Leader()
+		f.Create(m, "k", hsm.ECDSAP256)
+		rule, err := clustertest.OpenKeyRule(t.Context(), m.Node, "k", 1, nil, node.CeremonyOptions{})
+		clustertest.Must(t, err)
+		f.Approve(rule.ID, 1)
+
+		const patience = 5 * time.Minute
+		began := time.Now()
+		ctx, cancel := context.WithTimeout(client.WithApproval(t.Context(), client.Approval{Wait: true}), patience)
+		defer cancel()
+		if _, err := m.Client().KeyRotate(ctx, api.KeyRequest{Key: "k"}); err == nil || time.Since(began) < patience {
+			t.Errorf("after %v: %v", time.Since(began), err)
+		}
+	})
+}
+
+func TestTheClientInProcessNamesItsNode(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		m := nodetest.Start(t, 1).Leader()
+		if _, answer, err := m.Client().Status(t.Context()); err != nil || answer.Node != m.ID().String() {
+			t.Errorf("%+v, %v", answer, err)
+		}
+	})
+}
+
+func TestCreateKeyRejectsAnInvalidSchedule(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		m := nodetest.Start(t, 1).Leader()
+		for _, every := range []time.Duration{-time.Second, -1, 1, time.Hour - 1} {
+			_, err := m.CreateKey(t.Context(), node.KeySpec{Name: "k", Type: hsm.AES256, RotateEvery: every})
+			if !errors.Is(err, fsm.BadRequest) {
+				t.Errorf("%v: %v", every, err)
 			}
 		}
 	})

@@ -1,6 +1,7 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"time"
 
@@ -43,8 +44,8 @@ type KeySpec struct {
 func (n *Node) CreateKey(ctx context.Context, spec KeySpec) (*Key, error) {
 	request := api.KeyCreateRequest{Name: spec.Name, Type: string(spec.Type), Labels: spec.Labels,
 		Legacy: spec.Legacy, KeyOptions: spec.KeyOptions}
-	// Round up, so that a fraction of a second is rejected instead of meaning that there is no schedule.
-	request.RotateEverySeconds = int64((spec.RotateEvery + time.Second - 1) / time.Second)
+	// A fraction of a second becomes a value that is rejected, because zero would mean that there is no schedule.
+	request.RotateEverySeconds = cmp.Or(int64(spec.RotateEvery/time.Second), min(1, int64(spec.RotateEvery)))
 	for _, name := range spec.Usage.Names() {
 		request.Usage = append(request.Usage, api.Verb(name))
 	}

@@ -72,7 +72,8 @@ func (k *Key) Version() uint64 { return uint64(k.info.Version) }
 // Type returns the key's type, such as "ecdsa-p256".
 func (k *Key) Type() string { return k.info.Type }
 
-// Public returns *rsa.PublicKey, *ecdsa.PublicKey, ed25519.PublicKey or *mldsa.PublicKey of crypto/mldsa.
+// Public returns *rsa.PublicKey, *ecdsa.PublicKey, ed25519.PublicKey or *mldsa.PublicKey of crypto/mldsa, or nil for a
+// symmetric key.
 func (k *Key) Public() crypto.PublicKey { return k.public }
 
 // Sign signs a digest that was computed with opts.HashFunc(). For Ed25519 and ML-DSA, pass the message itself,
@@ -86,7 +87,7 @@ func (k *Key) Public() crypto.PublicKey { return k.public }
 //
 //   - Two signatures with the same hash and scheme are already in flight on the handle or its WithContext copies.
 //   - The node is fast: its last response took at most 5 ms, plus 0.5 ms for each signature in flight.
-//   - The call does not use [WithApproval].
+//   - The call does not use [WithApproval], and the client is not [InProcess].
 //
 // The batch is sent once fewer signatures are in flight, or after 10 ms at the latest. Cancelling a context
 // affects only its own call. If the node rejects a batch, each call is retried separately.

@@ -14,13 +14,13 @@ func (c *Client) CreateKey(ctx context.Context, spec api.KeyCreateRequest) (api.
 }
 
 // ImportKey imports a key that was wrapped elsewhere under the cluster's DKEK (device key encryption key). It
-// returns once the key is committed and proven. The caller must be an operator.
+// returns once the key is committed and proven. The caller must be an operator, or embed the node.
 func (c *Client) ImportKey(ctx context.Context, spec api.KeyImportRequest) (api.Key, error) {
 	return c.KeyImport(ctx, spec)
 }
 
 // ExportKey returns the file of an approved export: a wrapped key, which sc-hsm-tool
-// --unwrap-key reads. ceremony is the export's ID. The caller must be the operator who opened
+// --unwrap-key reads. ceremony is the export's ID. The caller must be the one who opened
 // the export. Each call is recorded.
 func (c *Client) ExportKey(ctx context.Context, ceremony string) ([]byte, error) {
 	file, err := c.KeyFetch(ctx, api.KeyFileRequest{Ceremony: ceremony})

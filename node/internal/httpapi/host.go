@@ -64,7 +64,8 @@ func (s *Server) CallAsHost(ctx context.Context, route string, query, response a
 		err = r.wrapIfUnconfirmed(handler.call(withHostApproval(ctx), r, query, response))
 	}
 	if err == nil {
-		return client.Answer{StateAge: time.Duration(r.stateAge() * float64(time.Second))}, nil
+		age := time.Duration(r.stateAge() * float64(time.Second))
+		return client.Answer{Node: s.reportedID(), StateAge: max(age, -1)}, nil
 	}
 
 	if endedByCaller := ctx.Err() != nil && errors.Is(err, ctx.Err()); !endedByCaller {

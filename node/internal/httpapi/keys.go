@@ -278,16 +278,16 @@ func createKey(ctx context.Context, r *request, q *api.KeyCreateRequest) (api.Ke
 	}
 	body := fsm.NewKeyCreate(q.Name, hsm.KeyType(q.Type), settings)
 	body.RotateEvery = rotationPeriod(q.RotateEverySeconds).Milliseconds()
-	ctx, cancel := limitGeneration(ctx, body.Type)
+	ctx, cancel := r.limitGeneration(ctx, body.Type)
 	defer cancel()
 	err = r.server.keys.Create(ctx, r.asCaller(), r.id, body)
 	return r.keyResponse(q.Name, err)
 }
 
 // limitGeneration limits ctx to requestTimeout unless keyType is RSA, the only family that a working device may
-// need longer to generate. It adds no limit to a call of the host program that has none.
-func limitGeneration(ctx context.Context, keyType hsm.KeyType) (context.Context, context.CancelFunc) {
-	if _, isLimited := ctx.Deadline(); !isLimited || keyType.Family() == hsm.FamilyRSA {
+// need longer to generate. It does not limit the host program, which may wait much longer for approvals.
+func (r *request) limitGeneration(ctx context.Context, keyType hsm.KeyType) (context.Context, context.CancelFunc) {
+	if r.caller.Role == roleHost || keyType.Family() == hsm.FamilyRSA {
 		return ctx, func() {}
 	}
 	return context.WithTimeout(ctx, requestTimeout)
@@ -351,7 +351,7 @@ func fetchKey(ctx context.Context, r *request, q *api.KeyFileRequest) (api.KeyFi
 func rotateKey(ctx context.Context, r *request, q *api.KeyRequest) (api.Key, error) {
 	if key, ok := r.view.Key(q.Key); ok {
 		var cancel context.CancelFunc
-		ctx, cancel = limitGeneration(ctx, key.Type)
+		ctx, cancel = r.limitGeneration(ctx, key.Type)
 		defer cancel()
 	}
 	_, err := r.server.keys.Rotate(ctx, r.asCaller(), q.Key, r.id)

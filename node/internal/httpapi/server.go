@@ -292,10 +292,18 @@ func (s *Server) findEndpoint(r *http.Request) (endpoint, error) {
 		Message: "there is no such route", Hint: "GET /openapi.json lists the available routes"}
 }
 
+// reportedID returns the node's ID for a response, or "" if it is not known yet.
+func (s *Server) reportedID() string {
+	if s.node.SealedErr() != nil || s.node.ID() == [16]byte{} {
+		return ""
+	}
+	return s.node.ID().String()
+}
+
 // setNodeHeaders sets the response headers for the node's ID, if it is known, and the state's age in seconds.
 func (s *Server) setNodeHeaders(w http.ResponseWriter, age float64) {
-	if s.node.SealedErr() == nil && s.node.ID() != [16]byte{} {
-		w.Header().Set(api.HeaderNode, s.node.ID().String())
+	if id := s.reportedID(); id != "" {
+		w.Header().Set(api.HeaderNode, id)
 	}
 	w.Header().Set(api.HeaderStateAge, strconv.FormatFloat(age, 'f', -1, 64))
 }
