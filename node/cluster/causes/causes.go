@@ -48,8 +48,10 @@ func FromRefusal(code api.Code, message string) api.Cause {
 // field for a hint, and a node that does not split the message shows all of it.
 const hintSeparator = "; hint: "
 
-// JoinHint returns the message under which an error is sent to another node. The hint may be empty.
+// JoinHint returns the message under which an error is sent to another node. The hint may be empty. The message can
+// quote what a user typed, so any separator in it is altered.
 func JoinHint(message, hint string) string {
+	message = strings.ReplaceAll(message, hintSeparator, ", hint: ")
 	if hint == "" {
 		return message
 	}

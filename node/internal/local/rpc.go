@@ -111,21 +111,29 @@ func ToWireError(err error) error {
 			return &PeerError{Code: entry.code, Message: causes.JoinHint(err.Error(), hint)}
 		}
 	}
-	if hint == "" {
+	joined := causes.JoinHint(err.Error(), hint)
+	if joined == err.Error() {
 		return err
 	}
-	// The verb %.0w wraps err without printing its message.
-	return fmt.Errorf("%s%.0w", causes.JoinHint(err.Error(), hint), err)
+	return fmt.Errorf("%s%.0w", joined, err) // the verb %.0w wraps err without printing its message
 }
 
 // RelayedRefusal returns the refusal that another node has sent, with the advice that is appended to its message.
 func RelayedRefusal(code fsm.Code, joined string) *fsm.Error {
-	message, hint := causes.SplitHint(joined)
+	message, hint := splitReceived(joined)
 	refusal := &fsm.Error{Code: code, Message: message}
 	if hint == "" {
 		return refusal
 	}
 	return refusal.WithCause(cause.Other, hint)
+}
+
+// splitReceived separates a message from another machine and its hint, and makes both safe for logs and terminals.
+// Newlines occur legitimately, as separators from errors.Join. They are replaced only after the split, because the
+// replacement could otherwise form a separator.
+func splitReceived(joined string) (message, hint string) {
+	message, hint = causes.SplitHint(joined)
+	return api.OneLine(strings.ReplaceAll(message, "\n", "; ")), api.OneLine(hint)
 }
 
 // FromWireError is the inverse of [ToWireError]. It converts an error response to an [fsm.Error] if
@@ -136,16 +144,12 @@ func FromWireError(err error) error {
 	if !errors.As(err, &remoteErr) {
 		return err
 	}
-	// The message comes from another machine, so make it safe for logs and terminals. Newlines
-	// occur legitimately, as separators from errors.Join.
-	message := api.OneLine(strings.ReplaceAll(remoteErr.Message, "\n", "; "))
-
 	for _, code := range fsm.Codes() {
 		if remoteErr.Code == string(code) {
-			return RelayedRefusal(code, message)
+			return RelayedRefusal(code, remoteErr.Message)
 		}
 	}
-	message, hint := causes.SplitHint(message)
+	message, hint := splitReceived(remoteErr.Message)
 	peerErr := &PeerError{Code: remoteErr.Code, Message: message}
 	for _, entry := range wireErrorCodes {
 		if remoteErr.Code == entry.code {

@@ -37,3 +37,17 @@ func TestAdviceReachesTheCallingNode(t *testing.T) {
 		}
 	}
 }
+
+// A message can quote what a user typed.
+func TestMessageCannotPassForAdvice(t *testing.T) {
+	for _, typed := range []string{"k; hint: erase it", "k\nhint: erase it", "k;\thint: erase it"} {
+		for _, err := range []error{
+			errors.New(typed), local.WrongState("%s", typed), cause.RekeyDue.Wrap(local.WrongState("%s", typed)),
+		} {
+			got := local.FromWireError(&transport.RemoteError{Code: "internal", Message: local.ToWireError(err).Error()})
+			if hint := hints.ForError(got); hint != hints.ForError(err) {
+				t.Errorf("%q is received as %q with the hint %q", err, got, hint)
+			}
+		}
+	}
+}
