@@ -48,13 +48,13 @@ func countOperands(format string) (count int) {
 	return count
 }
 
-// causeOfCall returns the cause that a call of Wrap, New or For names, and the number of operands that it passes.
+// causeOfCall returns the cause that a call of Wrap, New, For or WithCause names, and how many operands it passes.
 func causeOfCall(call *ast.CallExpr) (name string, operands int) {
 	method, isMethod := call.Fun.(*ast.SelectorExpr)
 	switch function := lastName(call.Fun); {
 	case call.Ellipsis.IsValid() && function != "New":
 		return "", 0
-	case function == "For" && len(call.Args) > 0:
+	case (function == "For" || function == "WithCause") && len(call.Args) > 0:
 		return causeName(call.Args[0]), len(call.Args) - 1
 	case function == "Wrap" && isMethod:
 		return causeName(method.X), len(call.Args) - 1

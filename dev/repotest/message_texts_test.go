@@ -46,7 +46,7 @@ var readsMessages = map[string]string{
 	"node/cluster/safety/warnings.go WarningCauses":          ownConstant,
 	"node/internal/device/erase_check.go":                    ownConstant,
 	"node/internal/device/report.go summariseUnusableDevice": ownConstant,
-	"cmd/nodectl/internal/agentcmd/log.go describeFailure":   ownConstant,
+	"node/cluster/hints/advice.go ExplainResponse":           ownConstant,
 	"node/internal/httpapi/metrics.go Collect":               ownConstant,
 
 	"cmd/nodectl/internal/console/review.go markLines":      noWords,

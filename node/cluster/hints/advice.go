@@ -6,12 +6,16 @@ import (
 	"maps"
 
 	"github.com/keycustodian/keycustodian/internal/cause"
+	"github.com/keycustodian/keycustodian/node/api"
 )
 
 // A table maps causes to their advice. The advice is a format for [fmt.Sprintf], whose arguments are the operands.
 type table map[cause.Kind]string
 
 // advice is the table of all causes. Each of its parts is in a file that is named after its subject.
+//
+// A node that aborts a ceremony stores its own text as the detail, which may include advice. The records of earlier
+// ceremonies therefore keep the wording that the table had then, and no program may depend on that wording.
 var advice = join(
 	table{cause.Other: "%s"},
 
@@ -64,4 +68,14 @@ func Explain(err error) string {
 		return err.Error() + ": " + hint
 	}
 	return err.Error()
+}
+
+// ExplainResponse is like [Explain], for the error of a request to a node. It prefers the hint of an [api.Error],
+// unless that is only the default for its code.
+func ExplainResponse(err error) string {
+	apiErr, ok := errors.AsType[*api.Error](err)
+	if ok && apiErr.Hint != "" && apiErr.Hint != Default(apiErr.Code) {
+		return err.Error() + ": " + apiErr.Hint
+	}
+	return Explain(err)
 }

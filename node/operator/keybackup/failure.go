@@ -7,6 +7,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // call sends a request to the cluster. It sets im.aborted after a failure that would affect the other keys too.
@@ -52,7 +53,7 @@ func (im *importer) recordFailure(name string, version uint64, err error) {
 	if forged {
 		im.addNote(name, version, "do not use this key version: %v", err)
 	} else if !im.aborted {
-		im.addLeftOut(name, version, "%v", err)
+		im.addLeftOut(name, version, "%s", hints.ExplainResponse(err))
 	}
 	if im.failure == nil || forged || im.aborted {
 		im.failure = fmt.Errorf("import %s from the backup: %w", Item{Key: name, Version: version}.name(), err)

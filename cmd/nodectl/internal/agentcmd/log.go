@@ -100,7 +100,8 @@ func (l *requestLog) metricsHandler() http.Handler {
 func (l *requestLog) add(u custodian.Use) {
 	outcome, label := "done", "done"
 	if u.Err != nil {
-		outcome, label = api.OneLine(api.Plain(describeFailure(u.Err))), "failed"
+		// SSH and PKCS #11 cannot pass a text to the program, so the user sees the advice only in the log.
+		outcome, label = api.OneLine(api.Plain(hints.ExplainResponse(u.Err))), "failed"
 		if u.Operation == "show" && errors.Is(u.Err, &api.Error{Code: api.CodeNotFound}) {
 			outcome = outcomeNotFound
 		}
@@ -115,16 +116,6 @@ func (l *requestLog) add(u custodian.Use) {
 	s.total.Inc()
 	s.latency.Observe(u.Took.Seconds())
 	l.count(requestKind{u.Program, u.Operation, u.Key, outcome}, u.Took)
-}
-
-// describeFailure returns the text of err with any advice that is specific to it. SSH and PKCS #11 cannot pass a text
-// to the program, so the log is the only place where the user can see that advice.
-func describeFailure(err error) string {
-	apiErr, ok := errors.AsType[*api.Error](err)
-	if ok && apiErr.Hint != "" && apiErr.Hint != hints.Default(apiErr.Code) {
-		return err.Error() + ": " + apiErr.Hint
-	}
-	return hints.Explain(err)
 }
 
 // addRefusal counts a Transit request that the agent itself has refused.
