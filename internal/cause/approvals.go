@@ -17,6 +17,6 @@ const (
 	CeremonyUnwanted     Kind = "ceremony_unwanted"      // ceremony or plan: it should be cancelled
 	NodeNotInCeremony    Kind = "node_not_in_ceremony"   // ceremony: the local node has no part in it
 	OtherCeremonyOpen    Kind = "other_ceremony_open"    // ceremony: it blocks the request, and differs from it
-	RecordUndelivered    Kind = "record_undelivered"     // a required sink has not received the audit record
+	FaultUnlocated       Kind = "fault_unlocated"        // a sink or the quorum is failing for an unknown reason
 	SlotMayBeLastCopy    Kind = "slot_may_be_last_copy"  // a ceremony deletes a quarantined object
 )

@@ -16,8 +16,6 @@ const (
 	NotEnrolled Kind = "not_enrolled"
 	// The device was not erased, because it may be in use.
 	DeviceNotBlank Kind = "device_not_blank"
-	// node: its device does not respond.
-	DeviceUnresponsive Kind = "device_unresponsive"
 	// A device that is to be provisioned is locked.
 	DeviceLockedWithKeys Kind = "device_locked_with_keys"
 	// node: its device has the DKEK.

@@ -29,7 +29,6 @@ const (
 	PlanRevivesClient    Kind = "plan_revives_client"     // client: a plan would add it again after its removal
 	ReplacedNodeHolds    Kind = "replaced_node_holds"     // a replaced node still holds a share
 	ReshareNotStarted    Kind = "reshare_not_started"     // a replaced node's share is still valid
-	SOPINNeeded          Kind = "sopin_needed"            // a step will need the SO PIN of a node's device
 	SamePlanStarted      Kind = "same_plan_started"       // plan: another operator has started the same change
 	SetupPlansDiffer     Kind = "setup_plans_differ"      // author: their set-up differs from the caller's
 	SimilarPlanRunning   Kind = "similar_plan_running"    // plan: it makes the same change on other terms
@@ -38,6 +37,6 @@ const (
 	StepOpenedElsewhere  Kind = "step_opened_elsewhere"   // ceremony: it requests a step for another reason
 	SuccessorIsHolder    Kind = "successor_is_holder"     // the replacement for a member already holds a share
 	VersionsStranded     Kind = "versions_stranded"       // no remaining device can hold some key versions
-	WipeHasQuarantine    Kind = "wipe_has_quarantine"     // node: its quarantined objects prevent a wipe
+	ObjectsQuarantined   Kind = "objects_quarantined"     // node: its device may have quarantined objects
 	WipeStrandsKeys      Kind = "wipe_strands_keys"       // a wipe may erase the only loaded copies of keys
 )

@@ -26,7 +26,7 @@ const (
 	FormerDKEKHeld      Kind = "former_dkek_held"       // the nodes still hold the former DKEK
 	RefillDue           Kind = "refill_due"             // devices still have the former DKEK
 	RefillOutage        Kind = "refill_outage"          // a refill would interrupt the use of some keys
-	RefillDeviceBroken  Kind = "refill_device_broken"   // node: its device cannot receive the new DKEK
+	DeviceBroken        Kind = "device_broken"          // node: its device cannot receive a DKEK
 	RefillMemberDown    Kind = "refill_member_down"     // a member that needs a refill is down
 	RefillDeviceBlank   Kind = "refill_device_blank"    // node: its device has no DKEK at all
 	RefilledDeviceDown  Kind = "refilled_device_down"   // node: its refilled device does not work

@@ -46,7 +46,7 @@ const (
 	DiskFull           Kind = "disk_full"             // the node cannot write its log
 	LeaderChanged      Kind = "leader_changed"        // the node is no longer the leader
 	NotAppended        Kind = "not_appended"          // the change did not reach the log
-	SOPINRejected      Kind = "sopin_rejected"        // the device has rejected the SO-PIN
+	SOPINNeeded        Kind = "sopin_needed"          // the device needs an SO-PIN that the node does not have
 	SOPINLastTry       Kind = "sopin_last_try"        // the SO-PIN has only one try left
 	PINRejected        Kind = "pin_rejected"          // the device has rejected the node's PIN
 	PINDerived         Kind = "pin_derived"           // the PIN is derived from the seal secret
@@ -58,7 +58,7 @@ const (
 	InputTooLarge      Kind = "input_too_large"       // the input is too large for the device
 	DeadlineExceeded   Kind = "deadline_exceeded"     // the node has given up on the request
 	Cancelled          Kind = "cancelled"             // the request was interrupted
-	NodeDeviceFailed   Kind = "node_device_failed"    // node: the node's device has failed
+	NodeDeviceFailed   Kind = "node_device_failed"    // node: its device has failed, or does not respond
 	HostDropsResult    Kind = "host_drops_result"     // the host program has not passed on a result
 	HostHasCluster     Kind = "host_has_cluster"      // the host's log records a cluster without this node
 	HostRestoredTooFar Kind = "host_restored_too_far" // the host was restored to before the set-up

@@ -9,7 +9,6 @@ const (
 	DeletionsResume      Kind = "deletions_resume"       // the restored state has pending deletions
 	DeviceNotRestored    Kind = "device_not_restored"    // node: the restore does not repair its device
 	DeviceUnconfirmed    Kind = "device_unconfirmed"     // node: its device is not known to be usable
-	DeviceUnreported     Kind = "device_unreported"      // node: it has not reported its device yet
 	HostKeyMissing       Kind = "host_key_missing"       // the host's data needs a version that would be lost
 	HostKeyNotEnabled    Kind = "host_key_not_enabled"   // the host's data needs a version that is not enabled
 	HostNotRolledBack    Kind = "host_not_rolled_back"   // the host program's log has not been restored
@@ -20,8 +19,6 @@ const (
 	NodesNotHeld         Kind = "nodes_not_held"         // the nodes do not accept another restore
 	OldRecoveryPlan      Kind = "old_recovery_plan"      // an older release created the recovery plan
 	OtherRestoreApproved Kind = "other_restore_approved" // plan: the caller approved it with other options
-	QuarantineUnchecked  Kind = "quarantine_unchecked"   // node: its device may have keys that were not restored
-	QuorumUnavailable    Kind = "quorum_unavailable"     // no member that responds has a quorum
 	RemovedKeyReturns    Kind = "removed_key_returns"    // a new cluster would trust a removed key
 	RestoreCutShort      Kind = "restore_cut_short"      // a restore ended before all nodes had switched
 	RestoreWithoutShares Kind = "restore_without_shares" // too few shares remain to provision a device

@@ -37,7 +37,6 @@ const (
 	MemberReplaced     Kind = "member_replaced"      // node: another node has replaced it
 	ReplacedButRunning Kind = "replaced_but_running" // node: it was replaced, but still responds
 	MemberLocked       Kind = "member_locked"        // a member's device is waiting for its PIN
-	MemberDeviceGone   Kind = "member_device_gone"   // node: its device does not respond
 	MemberLacksDKEK    Kind = "member_lacks_dkek"    // node: its device does not hold the DKEK
 	NodeFileDamaged    Kind = "node_file_damaged"    // a running node's file is damaged
 	DeviceFileDamaged  Kind = "device_file_damaged"  // node: its software device's file is damaged

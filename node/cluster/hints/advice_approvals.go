@@ -22,6 +22,6 @@ var approvalAdvice = table{
 	cause.NodeNotInCeremony:  "run nodectl ceremony show %s to see which nodes take part",
 	cause.OtherCeremonyOpen: "finish that ceremony first (see nodectl ceremony show %[1]s), " +
 		"or cancel it with nodectl ceremony deny %[1]s",
-	cause.RecordUndelivered: "run nodectl cluster diagnose to find the cause",
+	cause.FaultUnlocated:    "run nodectl cluster diagnose to find the cause",
 	cause.SlotMayBeLastCopy: "see nodectl device quarantine",
 }

@@ -10,8 +10,7 @@ var deviceAdvice = table{
 	cause.PINNotUTF8:         "keep its file unchanged, and pass it as the old PIN to nodectl device pin change",
 	cause.NotEnrolled: "stop its node, run nodectl device enroll, " +
 		"and add the resulting file to the device's URI (enrolment=FILE)",
-	cause.DeviceNotBlank:     "if you need nothing in it and want to erase it, run nodectl device init",
-	cause.DeviceUnresponsive: "repair or replace it; see nodectl device info --node %s",
+	cause.DeviceNotBlank: "if you need nothing in it and want to erase it, run nodectl device init",
 	cause.DeviceLockedWithKeys: "on that node, run nodectl device enter pin or nodectl device pin unblock. " +
 		"Only if both PIN and SO-PIN are lost, stop the node, " +
 		"erase the device by hand (delete a software device's file, or reset a token with its own tool), " +

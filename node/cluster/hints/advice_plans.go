@@ -48,7 +48,6 @@ var planAdvice = table{
 	cause.ReplacedNodeHolds: "run nodectl cluster change --holder NODE for each remaining node",
 	cause.ReshareNotStarted: "the old share stays usable until the reshare completes; " +
 		"see nodectl ceremony list and nodectl cluster status",
-	cause.SOPINNeeded:     "run nodectl device enter so-pin on that node",
 	cause.SamePlanStarted: "join that plan: nodectl approve %.16s",
 	cause.SetupPlansDiffer: "compare the node codes, files and flags with %s; " +
 		"nodectl dkek check must show the same sharing for all escrow files",
@@ -62,6 +61,6 @@ var planAdvice = table{
 		"fewer, use nodectl cluster change --remove. After a theft, use --stolen without --with",
 	cause.VersionsStranded: "keep the old device until you have moved their data to new versions " +
 		"(nodectl key rotate NAME)",
-	cause.WipeHasQuarantine: "see nodectl device quarantine --node %s",
-	cause.WipeStrandsKeys:   "keys that no other device holds will be unusable until you run nodectl device replace",
+	cause.ObjectsQuarantined: "see nodectl device quarantine --node %s",
+	cause.WipeStrandsKeys:    "keys that no other device holds will be unusable until you run nodectl device replace",
 }

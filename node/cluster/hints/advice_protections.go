@@ -26,11 +26,11 @@ var protectionAdvice = table{
 	cause.RewrapDue:       "To continue, run nodectl cluster change --rekey",
 	cause.FormerDKEKHeld: "When you no longer need any backup from before the rewrap, " +
 		"run nodectl cluster change --retire",
-	cause.RefillDue:          "nodectl cluster change --rekey",
-	cause.RefillOutage:       "nodectl cluster change --rekey --accept-outage",
-	cause.RefillDeviceBroken: "repair or replace it (nodectl device info --node %s)",
-	cause.RefillMemberDown:   "bring each back online, or remove it (nodectl cluster remove NODE)",
-	cause.RefillDeviceBlank:  "provision it first (nodectl device replace --node %s --reason \"rekey\")",
+	cause.RefillDue:         "nodectl cluster change --rekey",
+	cause.RefillOutage:      "nodectl cluster change --rekey --accept-outage",
+	cause.DeviceBroken:      "repair or replace it (nodectl device info --node %s)",
+	cause.RefillMemberDown:  "bring each back online, or remove it (nodectl cluster remove NODE)",
+	cause.RefillDeviceBlank: "provision it first (nodectl device replace --node %s --reason \"rekey\")",
 	cause.RefilledDeviceDown: "bring it back, replace the device (nodectl device replace --node %s), " +
 		"or remove the member (nodectl cluster remove %[1]s)",
 	cause.KeysNotLoaded:       "run nodectl device info --node %s",

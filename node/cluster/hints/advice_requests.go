@@ -53,7 +53,7 @@ var requestAdvice = table{
 	cause.DiskFull:      "nothing was changed: free disk space on that node, which then resumes by itself",
 	cause.LeaderChanged: "the leader has changed: try again",
 	cause.NotAppended:   "nothing was changed: try again",
-	cause.SOPINRejected: "run nodectl device enter so-pin on that node",
+	cause.SOPINNeeded:   "run nodectl device enter so-pin on that node",
 	cause.SOPINLastTry:  "connect another device, then run nodectl device replace --node NODE --reason TEXT",
 	cause.PINRejected: "enter the correct PIN, or reset it with the SO-PIN: " +
 		"run nodectl device pin unblock on that node",

@@ -14,7 +14,6 @@ var restoreAdvice = table{
 		"and follow docs/repair/repair-device.md",
 	cause.DeviceUnconfirmed: "check the device with nodectl device info --node %s, " +
 		"repair it if necessary (docs/repair/repair-device.md), and run the same command again",
-	cause.DeviceUnreported: "check it with nodectl device info --node %s",
 	cause.HostKeyMissing: "restore a later backup of the host program; or run nodectl cluster backup extract on this " +
 		"one, and add --trust FILE --base FILE; to give up that data, add --accept-loss",
 	cause.HostKeyNotEnabled: "afterwards, run nodectl key enable or key undelete",
@@ -30,8 +29,6 @@ var restoreAdvice = table{
 	cause.NodesNotHeld:         "hold the nodes with nodectl node hold",
 	cause.OldRecoveryPlan:      "run nodectl cluster restore instead",
 	cause.OtherRestoreApproved: "cancel that plan with nodectl ceremony deny %.16s, and repeat the command",
-	cause.QuarantineUnchecked:  "run nodectl device quarantine --node %s",
-	cause.QuorumUnavailable:    "run nodectl cluster diagnose for details",
 	cause.RemovedKeyReturns: "omit that person, or have them create new keys with nodectl person new; " +
 		"do the same in nodectl node setup",
 	cause.RestoreCutShort: "hold the nodes that have switched with nodectl node hold, " +

@@ -57,9 +57,8 @@ var statusAdvice = table{
 	cause.MemberReplaced: "run nodectl cluster remove %s",
 	cause.ReplacedButRunning: "To keep it as a member instead, give it a new share with " +
 		"nodectl cluster change --add %s",
-	cause.MemberLocked:     "on that node, run nodectl device enter pin",
-	cause.MemberDeviceGone: "see nodectl device info --node %s",
-	cause.MemberLacksDKEK:  "run nodectl device replace --node %s --reason TEXT",
+	cause.MemberLocked:    "on that node, run nodectl device enter pin",
+	cause.MemberLacksDKEK: "run nodectl device replace --node %s --reason TEXT",
 	cause.NodeFileDamaged: "Do not restart it yet. If a file was moved or its permissions were changed, undo that, " +
 		"but never use an older copy. Otherwise run nodectl cluster backup, " +
 		"and replace the node while it still runs (docs/repair/repair-node.md)",

@@ -214,7 +214,7 @@ func (f Facts) PendingRefills() (r Refills) {
 			unresponsive = append(unresponsive, d.Name)
 		case d.LogUnwritable || !d.isWorking():
 			r.Unavailable = append(r.Unavailable, d.describeProblem()+
-				", so it cannot receive the new DKEK: "+hints.For(cause.RefillDeviceBroken, d.Name))
+				", so it cannot receive the new DKEK: "+hints.For(cause.DeviceBroken, d.Name))
 		case d.isHardware():
 			r.Hardware = append(r.Hardware, d)
 		default:

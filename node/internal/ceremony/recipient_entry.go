@@ -149,7 +149,7 @@ func (m *Manager) selectTargetDevice(ctx context.Context, req PrepareRequest) (h
 	info, err := m.device.Info(ctx)
 	if err != nil {
 		name := m.node.Name()
-		return info, cause.DeviceUnresponsive.Wrap(
+		return info, cause.DeviceBroken.Wrap(
 			local.WrongState("the device of %s does not respond: %s", name, api.Plain(hints.Explain(err))), name)
 	}
 	if req.KeyImport {

@@ -232,7 +232,7 @@ func (d *Device) recordHealth(h *Health) {
 	d.hardware.Store(!devicekind.Named(h.Info.Kind).Software)
 	last := d.health.Swap(h)
 	if h.shouldLogError(last) {
-		d.node.Logger().Error("device: cannot be used; "+hints.For(cause.DeviceUnreported, d.node.Name()),
+		d.node.Logger().Error("device: cannot be used; "+hints.For(cause.NodeDeviceFailed, d.node.Name()),
 			"device", h.Info.Serial, "reason", RedactPINPath(h.Err))
 	}
 	if h.Err == nil && last != nil && last.Err != nil {

@@ -70,7 +70,7 @@ func errorMappings() []errorMapping {
 		{replog.ErrNotLeader, api.CodeNoQuorum, cause.LeaderChanged},
 		{replog.ErrNotAppended, api.CodeNoQuorum, cause.NotAppended},
 		{replog.ErrTooLarge, api.CodeTooLarge, cause.RequestTooLarge},
-		{device.ErrSOPINRejected, api.CodeWrongPIN, cause.SOPINRejected},
+		{device.ErrSOPINRejected, api.CodeWrongPIN, cause.SOPINNeeded},
 		{device.ErrSOPINLastTry, api.CodePINBlocked, cause.SOPINLastTry},
 		{device.ErrPINRejected, api.CodeWrongPIN, cause.PINRejected},
 		{device.ErrPINLastTry, api.CodePINBlocked, cause.PINBlocked},

@@ -71,7 +71,7 @@ func deviceWarning(name string, reported *fsm.Device) string {
 	case state == device.StateLocked:
 		return fmt.Sprintf("%s: its device is locked: %s", name, hints.For(cause.MemberLocked))
 	case state == device.StateGone:
-		return fmt.Sprintf("%s: its device does not respond: %s", name, hints.For(cause.MemberDeviceGone, name))
+		return fmt.Sprintf("%s: its device does not respond: %s", name, hints.For(cause.NodeDeviceFailed, name))
 	}
 	return fmt.Sprintf("%s: its device (%s) does not hold the DKEK: %s", name, reported.State,
 		hints.For(cause.MemberLacksDKEK, name))

@@ -53,7 +53,7 @@ func ResponseNotes(response client.Answer, inCluster bool) (notes []string) {
 			what = "the cluster has completed this step of the ceremony"
 		}
 		notes = append(notes, what+", but a required audit sink is failing: "+
-			"the audit record will be delivered when the sink recovers; "+hints.For(cause.RecordUndelivered))
+			"the audit record will be delivered when the sink recovers; "+hints.For(cause.FaultUnlocated))
 	}
 	return notes
 }

@@ -44,7 +44,7 @@ func ActivityItems(activity api.Made, limit int) (items []ActivityItem) {
 	// Count the deletions beyond limit, and those that the node omitted from its response (MoreDeletions).
 	if more := len(activity.Deletions) - len(listed) + activity.MoreDeletions; more > 0 {
 		items = append(items,
-			ActivityItem{"deletion", fmt.Sprintf("of %d more", more), hints.For(cause.DeletionsOmitted)})
+			ActivityItem{"deletion", fmt.Sprintf("of %d more", more), hints.For(cause.MoreKeys)})
 	}
 	for _, m := range activity.Members {
 		items = append(items, ActivityItem{"member", m.Name, fmt.Sprintf("joined by a token of %v", m.Token)})
@@ -80,7 +80,7 @@ func ActivityGaps(activity api.Made) (notes []string) {
 	if activity.NotKnown > 0 {
 		notes = append(notes, words.Count(activity.NotKnown, "older client, join token or deletion does",
 			"older clients, join tokens or deletions do")+
-			" not have a recorded author: "+hints.For(cause.AuthorsUnrecorded))
+			" not have a recorded author: "+hints.For(cause.ActivityUnknown))
 	}
 	if activity.ChangesSince != nil {
 		notes = append(notes,

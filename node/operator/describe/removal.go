@@ -138,7 +138,7 @@ func approverShortageWarnings(rules []api.KeyRule, operators []fsm.Operator) (wa
 		case left == rule.Approvals && left < activeApproverCount(wire):
 			warnings = append(warnings, fmt.Sprintf("key %s requires approval by %s, "+
 				"so after this change every remaining approver must approve: if one loses their private key, "+
-				"nobody can use this key or change its rule. %s", wire.Key, rule, hints.For(cause.ChangeLeavesNoSpare)))
+				"nobody can use this key or change its rule. %s", wire.Key, rule, hints.For(cause.NoSpareApprover)))
 		}
 	}
 	return warnings

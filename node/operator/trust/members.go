@@ -106,7 +106,7 @@ func FindMember(members []api.Endpoint, text string) (api.Endpoint, error) {
 	case 1:
 		return found[0], nil
 	case 0:
-		return api.Endpoint{}, cause.MemberNotFound.New("no member is called %.80q", text)
+		return api.Endpoint{}, cause.UnknownMember.New("no member is called %.80q", text)
 	}
 	return api.Endpoint{}, hints.Wrap("specify the full name or ID",
 		fmt.Errorf("%.80q is ambiguous: it matches %d members", text, len(found)))

@@ -215,7 +215,7 @@ func (r *remover) resolveOperators(ctx context.Context) (err error) {
 		case i >= 0:
 			return cause.SuccessorKeyReused.New("cannot remove %s, because the successor has the same key", who)
 		default:
-			return cause.OperatorNotFound.New("%.80q is not an operator", who)
+			return cause.UnknownOperator.New("%.80q is not an operator", who)
 		}
 	}
 	if r.Successor != nil && !slices.ContainsFunc(r.current.Operators, r.isSuccessor) {

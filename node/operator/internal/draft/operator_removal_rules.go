@@ -64,7 +64,7 @@ func (r *remover) draftRules(ctx context.Context) (steps []plan.Terms, _ error) 
 }
 
 func (r *remover) lockedRuleHint() string {
-	remedy := hints.For(cause.RemovalLocksKey)
+	remedy := hints.For(cause.ChangeLocksKey)
 	if !r.Rules || r.Successor == nil {
 		remedy = "pass --rules and name a successor with --with, or " + remedy
 	}

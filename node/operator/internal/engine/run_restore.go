@@ -104,7 +104,7 @@ func (s *switchRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 	}
 	if s.unreported != "" {
 		return none, plan.WaitingError(fmt.Sprintf("waiting for %s to report its device; %s", s.unreported,
-			hints.For(cause.DeviceUnreported, s.unreported)))
+			hints.For(cause.NodeDeviceFailed, s.unreported)))
 	}
 	if r.plan.RestoreTerms().Hosted {
 		return none, plan.WaitingError("waiting for the host program's log; its leader must be a node that responds")
@@ -177,7 +177,7 @@ func (e *Engine) ReportQuarantinedVersions(ctx context.Context) {
 		device, err := e.awaitClassifiedDevice(ctx, m)
 		if err != nil {
 			e.Warnf("cannot check the device of %s for keys that the restored cluster does not have: %v; %s", m.Name,
-				err, hints.For(cause.QuarantineUnchecked, m.Name))
+				err, hints.For(cause.ObjectsQuarantined, m.Name))
 		}
 		var labels []string
 		for _, object := range device.Aside {

@@ -51,7 +51,7 @@ func (v *Verbs) WipeDevice(
 	}
 	if len(d.Aside) > 0 {
 		prompt += "; the node refuses the wipe while the cluster has no copy of these quarantined objects: " +
-			describe.QuarantinedObjects(d) + " (" + hints.For(cause.WipeHasQuarantine, d.Name) + ")"
+			describe.QuarantinedObjects(d) + " (" + hints.For(cause.ObjectsQuarantined, d.Name) + ")"
 	}
 	v.warnOfLoweredProtections(ctx, (*safety.Projection).Wipe, d.Node)
 	if err := v.AskToConfirm(ctx, session.TopicWipeDevice, prompt); err != nil {

@@ -273,7 +273,7 @@ func (v *Verbs) StatusFromOtherMember(ctx context.Context, excluded api.Endpoint
 			return api.Status{}, api.Endpoint{}, err
 		}
 	}
-	return api.Status{}, api.Endpoint{}, hints.Wrap(remedy+"; "+hints.For(cause.QuorumUnavailable), &api.Error{
+	return api.Status{}, api.Endpoint{}, hints.Wrap(remedy+"; "+hints.For(cause.FaultUnlocated), &api.Error{
 		Code: api.CodeNoQuorum, Message: problem + ", so nothing was changed",
 	})
 }

@@ -143,7 +143,7 @@ func prepareOperatorChange(set fsm.OperatorSet, request *api.GovernRequest) (fsm
 		at := slices.IndexFunc(set.Operators,
 			func(o fsm.Operator) bool { return o.Name == who || o.Fingerprint().String() == who })
 		if at < 0 {
-			return next, cause.OperatorNotFound.New("%.80q is not an operator", who)
+			return next, cause.UnknownOperator.New("%.80q is not an operator", who)
 		}
 		remove[set.Operators[at].Fingerprint()] = true
 		request.Remove[i] = set.Operators[at].Fingerprint().String()
