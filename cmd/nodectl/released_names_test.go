@@ -146,8 +146,16 @@ func currentNames(t *testing.T) (names []string) {
 
 	// TestAPIIsAsNoted keeps this file up to date. It has lines such as "method (*client.Client) Sign(...)".
 	declaration := regexp.MustCompile(`(?m)^\w+ \(?\*?(\w+\.[\w.]+)(?:\[[^]]*\])?(?:\) (\w+))?`)
-	for _, match := range declaration.FindAllStringSubmatch(readText(t, "../../testdata/api.txt"), -1) {
+	api := readText(t, "../../testdata/api.txt")
+	members := map[string][]string{}
+	for _, match := range declaration.FindAllStringSubmatch(api, -1) {
 		add("go", strings.TrimSuffix(match[1]+"."+match[2], "."))
+		members[match[1]] = append(members[match[1]], match[2])
+	}
+	for _, match := range regexp.MustCompile(`(?m)^embedded (\w+\.\w+)\.\w+ (\w+\.\w+)`).FindAllStringSubmatch(api, -1) {
+		for _, promoted := range members[match[2]] {
+			add("go", strings.TrimSuffix(match[1]+"."+promoted, "."))
+		}
 	}
 	for _, pattern := range []string{"*/*.go", "*/*/*.go", "*/*/*/*.go"} {
 		files, _ := filepath.Glob("../../" + pattern) // the patterns are valid

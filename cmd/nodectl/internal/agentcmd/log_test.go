@@ -93,4 +93,8 @@ type failingCustodian struct {
 	err error
 }
 
+func (failingCustodian) SeenVersions() *custodian.NewestVersions {
+	return new(custodian.NewestVersions)
+}
+
 func (f failingCustodian) Key(context.Context, string) (api.Key, error) { return api.Key{}, f.err }
