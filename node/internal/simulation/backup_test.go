@@ -179,12 +179,14 @@ func (w *world) copyScheduled(present *fsm.View) {
 	for _, m := range those(w.members, func(*member) bool { return w.scheduled }) {
 		paths, _ := filepath.Glob(filepath.Join(m.Config.Backups.Dir, "*.backup"))
 		for _, path := range paths {
-			if slices.ContainsFunc(w.scheduledBackups, func(b *backup) bool { return b.path == path }) {
-				continue
-			}
 			file, err := os.ReadFile(path)
 			if err != nil {
 				continue // a newer one has just replaced it
+			}
+			// Backups that are written in the same second have the same name.
+			isCopy := func(b *backup) bool { return b.path == path && bytes.Equal(b.file, file) }
+			if slices.ContainsFunc(w.scheduledBackups, isCopy) {
+				continue
 			}
 			b := w.describeBackup(file, len(w.scheduledBackups)+1)
 			b.path, b.thefts = path, nil
