@@ -144,7 +144,7 @@ func TestAnEndedClientIsRefusedByLogTime(t *testing.T) {
 			t.Errorf("%s before the end: %v", name, fsm.Validate(before, c))
 		}
 		c.Time = ends
-		if err := fsm.Validate(before, c); err == nil || !strings.Contains(err.Error(), " expired ") {
+		if err := fsm.Validate(before, c); err == nil || !strings.Contains(err.Error(), " expired") {
 			t.Errorf("%s at the end: %v", name, err)
 		}
 	}

@@ -163,6 +163,9 @@ func (r *reach) object(o types.Object) {
 		r.found = append(r.found, o)
 	}
 	r.members(o)
+	if o.Pkg().Path() == module+"/internal/cause" {
+		return // programs cannot name the causes, which change with the advice
+	}
 	scope := o.Pkg().Scope()
 	for _, name := range scope.Names() {
 		if c, ok := scope.Lookup(name).(*types.Const); ok && c.Exported() && isType(o) && c.Type() == o.Type() {

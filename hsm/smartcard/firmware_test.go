@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/enrol"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/hsm/smartcard"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 const insGenerateAES = 0x48
@@ -98,7 +99,7 @@ func TestNoKeyIsGeneratedAfterClearDKEK(t *testing.T) {
 func TestACardWithoutAnEnrolmentNamesTheParameter(t *testing.T) {
 	device := ready(t, newCard(t), smartcard.Options{Types: []hsm.KeyType{}})
 	_, err := device.Generate(t.Context(), 1, hsm.ECDSAP256, hsm.Attributes{})
-	if !errors.Is(err, hsm.ErrUnsupported) || !strings.Contains(err.Error(), "enrolment=FILE") {
+	if !errors.Is(err, hsm.ErrUnsupported) || !strings.Contains(hints.ForError(err), "enrolment=FILE") {
 		t.Errorf("Generate: %v", err)
 	}
 }
