@@ -107,9 +107,8 @@ func (f *fixture) startRebuiltCluster(isHosted bool) {
 		f.check(first.Embedder.BootstrapCluster(raft.Configuration{Servers: []raft.Server{clustertest.ServerOf(first)}}).Error())
 		c.Eventually("the host leads", func() bool { return first.Embedder.State() == raft.Leader })
 	}
-	f.check(clustertest.LifecycleOf(first.Node).InitCluster(f.t.Context(), fsm.Init{
+	f.check(clustertest.LifecycleOf(first.Node).InitCluster(nodetest.WithRebuiltFrom(f.t.Context(), cluster.ID), fsm.Init{
 		Name: "test", Operators: cluster.Operators.Operators, Approvals: 1,
-		Policy: fsm.Policy{Rebuilding: true}, RebuiltFrom: []dkek.ClusterID{cluster.ID},
 	}))
 	for range 5 {
 		c.Add()
