@@ -82,8 +82,10 @@ func (w *world) restore(d disaster) {
 	defer s.killAll()
 	held, thefts := w.heldVersions(), w.thefts
 	if w.oneIn(4) {
-		p, err := r.tryPlan(s) // it may return the rest of an earlier restore
-		switchIsDue.require(err != nil || p.Done > 0 || p.Steps[0].Kind != "restore", "a working cluster is to be restored")
+		// It may return an earlier restore, of whose progress an approver who has left early knows nothing.
+		p, err := r.tryPlan(s)
+		isNewRestore := err == nil && !p.Approved && p.Done == 0 && p.Steps[0].Kind == "restore"
+		switchIsDue.require(!isNewRestore, "a working cluster is to be restored")
 	}
 
 	w.founders = w.cluster.Operators // nobody can get a new cluster file now
