@@ -115,11 +115,19 @@ func (r *restorer) selectPlan(ctx context.Context) (*engine.ReviewedPlan, error)
 	if begun, err := r.findBegunPlan(ctx); begun != nil || err != nil {
 		return begun, err
 	}
-	if err := r.collectEvidence(ctx); err != nil {
-		// The nodes may have begun to switch while their evidence was being collected.
+	p, err := r.planFromEvidence(ctx)
+	if err != nil {
+		// The nodes may have switched meanwhile. Their evidence is then missing, or is already the restored state.
 		if begun := r.awaitBegunPlan(ctx); begun != nil {
 			return begun, nil
 		}
+	}
+	return p, err
+}
+
+// planFromEvidence returns the posted plan that the caller's evidence results in, or else a new plan.
+func (r *restorer) planFromEvidence(ctx context.Context) (*engine.ReviewedPlan, error) {
+	if err := r.collectEvidence(ctx); err != nil {
 		return nil, err
 	}
 	plans, err := r.ListPlans(ctx)
