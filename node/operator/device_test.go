@@ -39,7 +39,7 @@ func TestAReplacementResumesAfterTheDeviceIsFilled(t *testing.T) {
 				refused := func(who *operator.Operator, node, replaces, want string) {
 					t.Helper()
 					request.Node, request.Replaces = node, replaces
-					if _, err := who.ReplaceDevice(ctx, request); err == nil || !strings.Contains(err.Error(), want) {
+					if _, err := who.ReplaceDevice(ctx, request); err == nil || !strings.Contains(err.Error()+operator.Hint(err), want) {
 						t.Errorf("%s replaces %s: %v, want an error with %q", node, replaces, err, want)
 					}
 				}

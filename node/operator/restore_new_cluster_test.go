@@ -482,7 +482,7 @@ func TestANewClusterFinishesTheRekeyOfTheOriginal(t *testing.T) {
 		s := original.newCluster()
 		s.inTurn(s.restoreOnce)
 		_, err := s.as(0).Client().KeyRotate(t.Context(), api.KeyRequest{Key: "app/data"})
-		wantText(t, err, "rekey")
+		wantTextOrHint(t, err, "rekey")
 		s.change(operator.ClusterChange{Rekey: true, Escrow: s.setup.Escrow})
 		s.giveBackup("new.backup", 0, 1)
 

@@ -244,7 +244,7 @@ func TestRestoreFromABackupOfAnUnfinishedRekey(t *testing.T) {
 		s.inTurn(s.restoreOnce)
 		s.checkRestoredKeys()
 		_, err := s.as(0).Client().KeyRotate(t.Context(), api.KeyRequest{Key: "app/data"})
-		wantText(t, err, "rekey")
+		wantTextOrHint(t, err, "rekey")
 	})
 }
 
@@ -359,6 +359,6 @@ func TestARestoreOntoAReplacedDKEKCallsForARekey(t *testing.T) {
 		s.request.AcceptLoss = true
 		s.inTurn(s.restoreOnce)
 		_, err = s.as(0).Client().KeyRotate(t.Context(), api.KeyRequest{Key: "app/data"})
-		wantText(t, err, "rekey")
+		wantTextOrHint(t, err, "rekey")
 	})
 }

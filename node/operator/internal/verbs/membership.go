@@ -215,9 +215,15 @@ func (v *Verbs) removeStolenMember(ctx context.Context, status api.Status, m api
 		}
 		_, err = v.Client.MemberRemove(v.WithTrace(ctx), api.MemberRemoveRequest{Node: m.ID, AcceptLastCopy: true})
 	}
-	if err != nil {
-		return hints.WrapIfCode(api.CodeWrongState, m.Name+" is still a member: block it in the firewall, "+
+	if refusal, ok := errors.AsType[*api.Error](err); ok && refusal.Code == api.CodeWrongState {
+		if refusal.Hint != "" { // the hint below is more urgent, and would hide this one
+			err = fmt.Errorf("%w: %s", err, refusal.Hint)
+		}
+		return hints.Wrap(m.Name+" is still a member: block it in the firewall, "+
 			"resolve the error above, and run the same command again (docs/repair/stolen.md)", err)
+	}
+	if err != nil {
+		return err
 	}
 	v.Infof("removed %s: the other members no longer accept its key", m.Name)
 	if status.HostLog != nil { // only a warning, so that the rekey that follows does not wait for the administrator
