@@ -162,7 +162,7 @@ func (r *rehearsal) warnIfExposed() {
 		isExposed = isExposed || (d.Lost != "" && d.Exposure(view).KCV == r.kcv)
 	}
 	if isExposed {
-		r.warnings.add("this DKEK may be exposed, because it was being replaced or is in a lost device: " +
+		r.warnings.add("this DKEK may be exposed, because it was being replaced or is in a lost device: %s",
 			hints.For(cause.BackupDKEKExposed))
 	}
 }
