@@ -17,7 +17,6 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
-	remote "github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -111,7 +110,7 @@ func TestWhichBytesAreAttached(t *testing.T) {
 				}
 			}
 			for _, signer := range []crypto.Signer{
-				far.WithContext(remote.WithApproval(t.Context(), remote.Approval{Attach: c.which})).MessageSigner(),
+				far.WithContext(client.WithApproval(t.Context(), client.Approval{Attach: c.which})).MessageSigner(),
 				near.WithContext(client.WithApproval(t.Context(), client.Approval{Attach: c.which})).MessageSigner(),
 			} {
 				message := append(bytes.Clone(c.message), byte(i))
