@@ -14,7 +14,8 @@ import "github.com/keycustodian/keycustodian/node/client"
 // It differs from a remote client in these ways:
 //
 //   - It calls only this node and does not retry. Only the context limits the duration of a call.
-//   - Its errors also match those of this package, such as [ErrNotFound] and [ErrSealed].
+//   - Its errors also match those of this package, such as [ErrNotFound] and [ErrSealed]. As over the network, any
+//     advice is not in an error's text, but in the field Hint of its [api.Error].
 //   - It waits for approvals as [client.WithApproval] specifies, but does not report their progress.
 //   - It neither sends secrets nor streams responses, such as backups and metrics. Use [Node.DialSocket] for those.
 //   - The byte slices in a response may be shared with the node, and must not be modified.

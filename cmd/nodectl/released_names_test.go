@@ -147,14 +147,13 @@ func currentNames(t *testing.T) (names []string) {
 	// TestAPIIsAsNoted keeps this file up to date. It has lines such as "method (*client.Client) Sign(...)".
 	declaration := regexp.MustCompile(`(?m)^\w+ \(?\*?(\w+\.[\w.]+)(?:\[[^]]*\])?(?:\) (\w+))?`)
 	api := readText(t, "../../testdata/api.txt")
-	members := map[string][]string{}
 	for _, match := range declaration.FindAllStringSubmatch(api, -1) {
 		add("go", strings.TrimSuffix(match[1]+"."+match[2], "."))
-		members[match[1]] = append(members[match[1]], match[2])
 	}
-	for _, match := range regexp.MustCompile(`(?m)^embedded (\w+\.\w+)\.\w+ (\w+\.\w+)`).FindAllStringSubmatch(api, -1) {
-		for _, promoted := range members[match[2]] {
-			add("go", strings.TrimSuffix(match[1]+"."+promoted, "."))
+	for _, embedded := range regexp.MustCompile(`(?m)^embedded (\w+\.\w+)\.\w+ (\w+\.\w+)$`).FindAllStringSubmatch(api, -1) {
+		field := regexp.MustCompile(`\nfield ` + regexp.QuoteMeta(embedded[2]) + `\.(\w+)`)
+		for _, promoted := range field.FindAllStringSubmatch(api, -1) {
+			add("go", embedded[1]+"."+promoted[1])
 		}
 	}
 	for _, pattern := range []string{"*/*.go", "*/*/*.go", "*/*/*/*.go"} {

@@ -50,6 +50,7 @@ var readsMessages = map[string]string{
 	"node/internal/httpapi/metrics.go Collect":               ownConstant,
 
 	"cmd/nodectl/internal/console/review.go markLines":      noWords,
+	"node/internal/local/rpc.go ToWireError":                noWords,
 	"node/internal/ceremony/faults.go":                      noWords,
 	"node/internal/httpapi/ceremony.go approvedAt":          noWords,
 	"node/operator/internal/draft/rekey.go warnOfObstacles": noWords,
