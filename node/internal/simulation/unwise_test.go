@@ -89,10 +89,6 @@ func (w *world) requireDue(refusal *api.Error, view *fsm.View, asked time.Time) 
 	moving := w.outage || slices.ContainsFunc(slices.Collect(view.CeremoniesExceptKeyUses()), func(c *fsm.Ceremony) bool {
 		return c.Approved != 0 && (c.Outcome == fsm.OutcomeOpen || c.ClosedAt > asked.Add(-time.Second).UnixMilli())
 	})
-	// A member reports that it has erased its former share after the retirement has ended, which takes several syncs.
-	justReshared := slices.ContainsFunc(slices.Collect(view.CeremoniesExceptKeyUses()), func(c *fsm.Ceremony) bool {
-		return c.Kind == fsm.CeremonyReshare && c.ClosedAt > asked.Add(-10*time.Second).UnixMilli()
-	})
 	stagedLacksHolder := func(s *fsm.SharingRow) bool {
 		return s.Status == fsm.SharingStaged && (w.outage || len(w.goodHolders(view, s.Plan)) < len(s.Plan.Holders))
 	}
@@ -117,8 +113,7 @@ func (w *world) requireDue(refusal *api.Error, view *fsm.View, asked time.Time) 
 		{"until the new DKEK has an escrow", w.cards && (rekeying || moving) && len(w.dkekCopies) > 0},
 		{"aside|quarantine", w.cards && w.restored},
 		{"is recorded as lost", len(w.withLostDevices()) > 0},
-		{"is not retired yet|keeps its DKEK until the keys are rewrapped", moving},
-		{"has not yet erased its share", moving || justReshared},
+		{"is not retired yet|has not yet erased its share|keeps its DKEK until the keys are rewrapped", moving},
 		// rekey.md: "Holders without a scratch device need a drill". One whose software device is pulled has none.
 		{"new DKEK .* not yet verified", w.lackedScratch && (moving || awaitsProof(view))},
 		// rekey.md, if "step 1 expired after the holders had stored their new shares".
